@@ -566,7 +566,11 @@ impl ClientBuilder {
             credentials: credentials_sender,
             sinks: Sinks::default(),
         });
-        timekeeper::look_after(shared.lane.lookout(), &publisher, self.connect_patience);
+        // The watchdog thread reads the system clock. Against a paused clock, it would expire
+        // sessions whenever a test runs slowly or stops in a debugger.
+        if !time_is_paused() {
+            timekeeper::look_after(shared.lane.lookout(), &publisher, self.connect_patience);
+        }
         let ends = Ends {
             requests,
             control: control_end,
@@ -593,6 +597,7 @@ impl ClientBuilder {
         };
         let worker = async move {
             tokio::select! {
+                biased;
                 () = worker => {}
                 () = follower => {}
                 // A client that is over deletes nothing more, even if handles stay.
