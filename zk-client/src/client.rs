@@ -346,6 +346,7 @@ impl Client {
         if control.send(Control::Close(closer)).is_ok() {
             self.lane().expect_turn();
             tokio::select! {
+                biased;
                 // Nothing is sent: the other end goes when all is over.
                 _ = closed => {}
                 () = stands_still => {}

@@ -196,6 +196,7 @@ pub(crate) async fn follow(client: WeakClient) {
             return;
         };
         let read = tokio::select! {
+            biased;
             // This handle sees the whole tree, whatever the chroot.
             read = strong.get_data(CONFIG).watch().send() => read,
             // Whoever lets the client go meanwhile must not wait for the next connection.
@@ -228,6 +229,7 @@ pub(crate) async fn follow(client: WeakClient) {
         };
         drop(strong);
         tokio::select! {
+            biased;
             _ = changed => {}
             _ = states.wait_for(|state| !state.is_connected()) => {}
         }

@@ -49,6 +49,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<Unsettled>, client: We
     let mut under_way = JoinSet::new();
     loop {
         tokio::select! {
+            biased;
             Some(finished) = under_way.join_next() => {
                 if let Err(error) = finished {
                     tracing::error!(%error, "a background delete ended abnormally");

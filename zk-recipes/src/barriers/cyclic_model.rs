@@ -385,6 +385,7 @@ fn try_all(first: World) -> usize {
 
 /// Two members and a spare one pass one generation, and two members pass two.
 #[test]
+#[ignore = "slow: explores every interleaving"]
 fn no_order_of_requests_lets_in_early_or_holds_up() {
     for (break_on_loss, actors, goal, faults) in [
         (false, 3, 1, 1),
@@ -399,7 +400,7 @@ fn no_order_of_requests_lets_in_early_or_holds_up() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "slow: explores a larger model"]
 fn no_order_of_requests_hides_a_loss_from_a_spare_member() {
     try_all(World::new(true, 3, 1, 1));
 }

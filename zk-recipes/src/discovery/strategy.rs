@@ -3,8 +3,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use uuid::Uuid;
-
 use super::instance::ServiceInstance;
 
 /// Chooses among the instances of a service. Whoever needs another rule than those of this crate, by a weight in the payload for example,
@@ -38,7 +36,7 @@ pub struct RoundRobinStrategy {
 impl Default for RoundRobinStrategy {
     fn default() -> Self {
         Self {
-            next: AtomicUsize::new(random()),
+            next: AtomicUsize::new(fastrand::usize(..)),
         }
     }
 }
@@ -55,7 +53,7 @@ pub struct RandomStrategy;
 
 impl<T> ProviderStrategy<T> for RandomStrategy {
     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
-        &instances[random() % instances.len()]
+        &instances[fastrand::usize(..) % instances.len()]
     }
 }
 
@@ -87,12 +85,6 @@ impl<T, S: ProviderStrategy<T>> ProviderStrategy<T> for StickyStrategy<S> {
         *chosen = Some(other.id.clone());
         other
     }
-}
-
-/// Of the bits of a random UUID only the last 62 are random without a gap.
-fn random() -> usize {
-    let (_, low) = Uuid::new_v4().as_u64_pair();
-    (low & (u64::MAX >> 2)) as usize
 }
 
 #[cfg(test)]

@@ -98,6 +98,7 @@ impl Patience {
             std::future::pending().await
         };
         tokio::select! {
+            biased;
             () = answers => {}
             () = connection => {}
         }

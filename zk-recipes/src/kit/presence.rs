@@ -325,6 +325,7 @@ impl PresenceWatcher {
             }
             // Once one of them has ended the state is `Closed`, and whoever has seen that does not ask again.
             tokio::select! {
+                biased;
                 _ = told.changed() => {}
                 _ = connection.changed() => {}
             }
@@ -454,6 +455,7 @@ impl Keeper {
                 self.refused(Error::new(self.path.as_str(), kind));
                 // Whoever wants other data from now on is told of the refusal, too.
                 tokio::select! {
+                    biased;
                     _ = changed => {}
                     () = self.other_data() => {}
                 }
@@ -549,9 +551,10 @@ impl Keeper {
                 }
             };
             tokio::select! {
+                biased;
                 _ = &mut changed => return Ok(()),
-                () = self.other_data() => {}
                 () = touch => {}
+                () = self.other_data() => {}
             }
         }
     }

@@ -343,6 +343,7 @@ impl Leaving {
         };
         let mut connection = Connection::new(client);
         tokio::select! {
+            biased;
             () = gone => {}
             // A server that refuses the delete keeps the node until the session ends: not our time.
             () = connection.connected_for(ANSWERS) => {}

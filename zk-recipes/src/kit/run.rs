@@ -136,6 +136,7 @@ impl Watched {
                     }
                 };
                 tokio::select! {
+                    biased;
                     () = any(&mut news) => {}
                     () = time => {}
                 }
@@ -179,6 +180,7 @@ impl News {
         };
         let (mut state_ended, mut connection_ended) = (false, false);
         tokio::select! {
+            biased;
             ended = state => state_ended = ended,
             ended = connection => connection_ended = ended,
         }

@@ -186,6 +186,7 @@ async fn next_state((mut standing, mut told): Source) -> Option<(LeaderState, So
             }
         };
         tokio::select! {
+            biased;
             changed = standing.changed() => over = changed.is_err(),
             _ = term => {}
         }

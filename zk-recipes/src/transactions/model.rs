@@ -287,7 +287,7 @@ fn whoever_is_killed_wherever_all_end_with_the_same_decision() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "slow: explores a larger model"]
 fn whoever_is_killed_a_second_time_does_so_too() {
     try_all(2);
 }

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
-use uuid::Uuid;
 use zk_client::{EventKind, WatchedEvent};
 use zk_proto::ZPathBuf;
 
@@ -165,8 +164,9 @@ impl Worker {
         // After an error the user may still take what is on the shelf.
         while !shelf.state().is_closed {
             tokio::select! {
-                () = shelf.asked.notified() => {}
+                biased;
                 Some(returned) = returns.recv() => claims.give_back(&returned).await,
+                () = shelf.asked.notified() => {}
             }
         }
         for delivery in shelf.clear() {
@@ -309,7 +309,7 @@ impl Worker {
             if wanted == 0 {
                 return Ok(false);
             }
-            let random = usize::try_from(Uuid::new_v4().as_u128() >> 96).unwrap_or_default();
+            let random = fastrand::u32(..) as usize;
             let next = self.backlog.next(wanted, self.now(), random);
             if next.is_empty() {
                 return Ok(true);

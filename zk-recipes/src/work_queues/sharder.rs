@@ -131,7 +131,7 @@ impl<Q: Queue> QueueSharder<Q> {
         let Ok(shards) = shards.wait_for(known).await else {
             return Err(Error::new(self.shared.path.as_str(), ErrorKind::Closed));
         };
-        let random = usize::try_from(Uuid::new_v4().as_u128() >> 96).unwrap_or_default();
+        let random = fastrand::u32(..) as usize;
         match choose(&shards.known, self.shared.threshold, random) {
             Some(shard) => Ok(shard.queue.clone()),
             None => Err(shards.failed.clone().expect("there is one, or an error")),
@@ -259,6 +259,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
         };
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = task.closed() => {}
                 () = follower.run() => {}
             }
@@ -306,6 +307,7 @@ impl<Q: Queue> Follower<Q> {
                 }
             };
             tokio::select! {
+                biased;
                 () = changed => {}
                 () = tokio::time::sleep(self.options.interval) => {}
             }

@@ -154,6 +154,7 @@ impl Mirror {
         // A keeper that is gone drops the caller.
         let _ = self.calls.send(caller);
         tokio::select! {
+            biased;
             reached = reached => reached.map_err(|_| self.watcher.closed()),
             refused = self.watcher.refused() => Err(refused),
         }
