@@ -97,7 +97,7 @@ pub(super) fn run(
         if !course.meter.running && now - start >= span.warm {
             course.meter.begin(now)?;
         }
-        if now - start >= span.warm + span.measure {
+        if now - start >= span.warm + span.measure && course.meter.recorded() > 0 {
             course.meter.end(now)?;
             return course.meter.sample_of(course.grants);
         }

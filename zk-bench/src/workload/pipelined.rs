@@ -84,7 +84,7 @@ pub(super) fn drive<L: Lane>(
         if !meter.running && elapsed >= span.warm {
             meter.begin(now)?;
         }
-        if !stopping && elapsed >= span.warm + span.measure {
+        if !stopping && elapsed >= span.warm + span.measure && meter.recorded() > 0 {
             meter.end(now)?;
             stopping = true;
         }
@@ -224,9 +224,15 @@ impl Meter {
         self.run.1 = 0;
     }
 
+    /// Returns the number of recorded latencies. A run is extended until it has one, so that a
+    /// stalled machine yields a low rate instead of an error.
+    pub(super) fn recorded(&self) -> u64 {
+        self.histogram.len() + self.run.1
+    }
+
     /// One operation per recorded latency.
     pub(super) fn sample(self) -> Outcome<Sample> {
-        let ops = self.histogram.len() + self.run.1;
+        let ops = self.recorded();
         self.sample_of(ops)
     }
 

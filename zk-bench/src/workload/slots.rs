@@ -33,7 +33,7 @@ pub(super) fn run(addr: SocketAddr, pid: Option<u32>, slots: usize, span: Span) 
         if !meter.running && now - start >= span.warm {
             meter.begin(now)?;
         }
-        if now - start >= span.warm + span.measure {
+        if now - start >= span.warm + span.measure && meter.recorded() > 0 {
             meter.end(now)?;
             return meter.sample_of(sessions);
         }
