@@ -3,13 +3,16 @@
 //! * [`follow`]: a configuration, a list of live workers.
 //! * [`history`]: checks who held a lock, and when.
 //! * [`kill`]: ends a session without its client.
-//! * [`processes`]: starts, stops and kills processes.
+//! * [`log`]: prints the log as `RUST_LOG` selects.
+//! * `processes`, with the feature `full`: starts, stops and kills processes.
 //! * [`server`]: the server that a program uses.
 //! * [`stage`]: prints and judges what contenders for a lock do.
 
 pub mod follow;
 pub mod history;
 pub mod kill;
+pub mod log;
+#[cfg(feature = "full")]
 pub mod processes;
 pub mod server;
 pub mod stage;

@@ -9,12 +9,13 @@
 //! | wait for a condition or a future, with a deadline | [`wait`] |
 //! | drop a future at each of its await points | [`cancel`] |
 //! | test a client against a small server that fails on command | [`fake`] |
-//! | break a stream after a number of bytes | [`cutting`] |
+//! | shorten a long test outside CI | [`scaled`] |
+//! | seed a randomised test | [`seed()`] |
 //! | send what a correct client never would | [`raw`] |
 //! | delay, hold or lose what a client and a server send each other | [`proxy`] |
 //! | cut the power of a process, or fill its disk | [`lossy_disk`] |
 //! | put TLS in front of a server, or make certificates | `tls`, with the feature of that name |
-//! | run Apache ZooKeeper as a process | [`apache`], with the settings of [`options`] |
+//! | run `zk-server` or [Apache ZooKeeper](apache) as processes | [`process`], with the settings of [`options`] |
 //! | find a port for a process | [`ports`] |
 //! | run many Apache ZooKeepers in a row in one JVM | [`many_servers`] |
 //! | let clients of Apache Curator take and release locks and leaderships | [`curator`] |
@@ -23,25 +24,28 @@
 //! | find Java, and compile the programs of `testkit/java` | [`java`] |
 //! | find a Python that has kazoo | [`python`] |
 //! | read what the code under test logs | [`log`] |
-//! | skip a test, and say so, because the machine lacks a tool | [`gate`] |
 
 pub mod apache;
 pub mod cancel;
 pub mod curator;
-pub mod cutting;
 pub mod dump;
 pub mod fake;
-pub mod gate;
 pub mod java;
 pub mod log;
 pub mod lossy_disk;
 pub mod many_servers;
 pub mod options;
 pub mod ports;
+pub mod process;
 pub mod proxy;
 pub mod python;
 pub mod raw;
+mod scale;
+mod seed;
 pub mod talker;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod wait;
+
+pub use scale::scaled;
+pub use seed::seed;

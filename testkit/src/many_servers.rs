@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::apache::{Distribution, config_text, properties};
+use crate::apache::Distribution;
 use crate::java;
 use crate::options::Options;
 use crate::ports::lasting_port;
+use crate::process::{system_properties, write_apache_config};
 use crate::raw::is_serving;
 use crate::talker::Talker;
 use crate::wait::PATIENCE;
@@ -43,7 +44,7 @@ impl ManyServers {
         let mut command = Command::new(&distribution.java);
         command
             .args(java::QUICK_START)
-            .args(properties(options))
+            .args(system_properties(options))
             .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off")
             .args(["-cp", &class_path, "ManyServers"])
             .stderr(Stdio::null());
@@ -63,9 +64,7 @@ impl ManyServers {
     /// When it does not.
     pub fn fresh(&mut self) -> Result<(), String> {
         let scratch = TempDir::new().map_err(|error| error.to_string())?;
-        let config = scratch.path().join("zoo.cfg");
-        let text = config_text(&self.options, scratch.path(), self.addr.port());
-        std::fs::write(&config, text).map_err(|error| error.to_string())?;
+        let config = write_apache_config(scratch.path(), self.addr, &self.options)?;
         self.run(&config)?;
         // The one before has ended: its directory may go.
         self.current = Some(scratch);

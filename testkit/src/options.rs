@@ -12,9 +12,7 @@ impl Default for Options {
     /// Short ticks, any session timeout from two of them to ten minutes, no limit on connections, small log files,
     /// TTL nodes enabled, no container sweep within a test.
     fn default() -> Self {
-        let mut options = Self {
-            settings: BTreeMap::new(),
-        };
+        let mut options = Self::empty();
         for (key, value) in [
             ("tickTime", "200"),
             ("minSessionTimeout", "400"),
@@ -32,6 +30,27 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns no settings, which leaves the server's defaults.
+    #[must_use]
+    pub fn empty() -> Self {
+        Self {
+            settings: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the keys in `lines`, one `key=value` per line.
+    ///
+    /// # Panics
+    /// If a line has no `=`.
+    #[must_use]
+    pub fn with_lines(mut self, lines: &str) -> Self {
+        for line in lines.lines() {
+            let (key, value) = line.split_once('=').expect("key=value");
+            self.put(key, value);
+        }
+        self
+    }
+
     /// Sets one key.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
@@ -39,7 +58,7 @@ impl Options {
         self
     }
 
-    fn put(&mut self, key: &str, value: impl ToString) {
+    pub(crate) fn put(&mut self, key: &str, value: impl ToString) {
         self.settings.insert(key.to_owned(), value.to_string());
     }
 

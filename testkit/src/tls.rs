@@ -2,14 +2,16 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -20,58 +22,52 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 pub struct Certificates(TempDir);
 
 impl Certificates {
-    /// Makes all of them, with the program `openssl`.
+    /// Generates a CA and certificates with P-256 keys.
     ///
-    /// # Errors
-    /// When there is none, or it fails.
-    pub fn new() -> Result<Self, String> {
-        let made = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let made = Self(made);
-        // Without the extensions that a machine's configuration adds.
-        let config = "[req]\ndistinguished_name=name\n[name]\n";
-        std::fs::write(made.file("none.cnf"), config).map_err(|error| error.to_string())?;
-        made.certify("authority", &["basicConstraints=critical,CA:TRUE"], None)?;
-        let by = Some("authority");
-        for (name, hosts, by) in [
-            ("server", "DNS:localhost,IP:127.0.0.1", by),
-            ("elsewhere", "DNS:elsewhere.example.com", by),
-            ("client", "DNS:client.example.com", by),
-            ("forged", "DNS:localhost,IP:127.0.0.1", Some("elsewhere")),
-        ] {
-            let hosts = format!("subjectAltName={hosts}");
-            made.certify(name, &["basicConstraints=critical,CA:FALSE", &hosts], by)?;
-        }
-        Ok(made)
+    /// # Panics
+    /// If the files cannot be written.
+    #[must_use]
+    pub fn generate() -> Self {
+        let this = Self(tempfile::tempdir().expect("a temporary directory"));
+        let (ca, leaf) = (
+            IsCa::Ca(BasicConstraints::Unconstrained),
+            IsCa::ExplicitNoCa,
+        );
+        let local = ["localhost", "127.0.0.1"];
+        let authority = this.issue("authority", ca, &[], None);
+        let by = Some(&authority);
+        this.issue("server", leaf, &local, by);
+        this.issue("client", leaf, &["client.example.com"], by);
+        let elsewhere = this.issue("elsewhere", leaf, &["elsewhere.example.com"], by);
+        this.issue("forged", leaf, &local, Some(&elsewhere));
+        this
     }
 
-    /// Makes a key and its certificate, and a file with both.
-    fn certify(&self, name: &str, extensions: &[&str], by: Option<&str>) -> Result<(), String> {
-        let (key, certificate) = (format!("{name}.key"), format!("{name}.pem"));
-        let mut command = Command::new("openssl");
-        command
-            .current_dir(self.0.path())
-            .args([
-                "req", "-x509", "-config", "none.cnf", "-nodes", "-days", "2",
-            ])
-            .args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
-            .args(["-subj", &format!("/CN={name}")])
-            .args(["-keyout", &key, "-out", &certificate]);
-        for extension in extensions {
-            command.args(["-addext", extension]);
+    /// Writes `NAME.pem` with a certificate, and `NAME-both.pem` with its key as well.
+    fn issue(
+        &self,
+        name: &str,
+        is_ca: IsCa,
+        hosts: &[&str],
+        issuer: Option<&Issuer<'_, KeyPair>>,
+    ) -> Issuer<'static, KeyPair> {
+        let key = KeyPair::generate().expect("a key");
+        let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
+        let mut params = CertificateParams::new(hosts).expect("valid host names");
+        params.is_ca = is_ca;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        let certificate = match issuer {
+            Some(issuer) => params.signed_by(&key, issuer),
+            None => params.self_signed(&key),
+        };
+        let certificate = certificate.expect("a certificate").pem();
+        let both = key.serialize_pem() + &certificate;
+        for (suffix, text) in [("", certificate), ("-both", both)] {
+            let written = std::fs::write(self.file(&format!("{name}{suffix}.pem")), text);
+            written.expect("a writable directory");
         }
-        if let Some(by) = by {
-            command.args(["-CA", &format!("{by}.pem"), "-CAkey", &format!("{by}.key")]);
-        }
-        let made = command.output();
-        let made = made.map_err(|error| format!("openssl does not run: {error}"))?;
-        if !made.status.success() {
-            let words = String::from_utf8_lossy(&made.stderr);
-            return Err(format!("openssl: {words}"));
-        }
-        let read = |name: &str| std::fs::read_to_string(self.file(name));
-        let both = read(&key).and_then(|key| Ok(key + &read(&certificate)?));
-        both.and_then(|both| std::fs::write(self.file(&format!("{name}-both.pem")), both))
-            .map_err(|error| error.to_string())
+        Issuer::new(params, key)
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -122,7 +118,7 @@ impl Certificates {
     /// When a file is missing.
     #[must_use]
     pub fn client_config(&self) -> ClientConfig {
-        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+        let config = ClientConfig::builder_with_provider(provider());
         let config = config.with_safe_default_protocol_versions();
         let config = config.expect("the versions of the provider");
         let config = config.with_root_certificates(self.trusted());
@@ -138,6 +134,14 @@ impl Certificates {
         added.expect("a certificate");
         trusted
     }
+}
+
+#[allow(
+    deprecated,
+    reason = "tests need no post-quantum key exchange, and `ring` builds quickly"
+)]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
 }
 
 fn chain_and_key(file: &Path) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
@@ -162,7 +166,7 @@ impl TlsFront {
     /// # Cancellation
     /// Nothing is left.
     pub async fn start(certificates: &Certificates, own: &Path, server: SocketAddr) -> Self {
-        let provider = Arc::new(default_provider());
+        let provider = provider();
         let clients = Arc::new(certificates.trusted());
         let verifier = WebPkiClientVerifier::builder_with_provider(clients, Arc::clone(&provider));
         let (chain, key) = chain_and_key(own);

@@ -1,6 +1,7 @@
 //! What the integration tests share beyond [`testkit`], because it needs the client, the recipes or the server: servers to test
 //! against, fixtures with clients in them, simulated time, and the comparison of two servers.
 //!
+//! * [`backend`]: the server behind a fixture, simulated by default.
 //! * [`target`]: one server to test against, the embedded one or Apache ZooKeeper as a process; the environment chooses.
 //! * [`embedded`]: our server in this process, from the same settings.
 //! * [`members`]: the same for an ensemble of ours, also with leaders that are killed again and again.
@@ -20,6 +21,7 @@
 //! The crate holds no test; those are in `tests/tests`.
 
 pub mod aged;
+pub mod backend;
 pub mod cached;
 pub mod differential;
 pub mod embedded;

@@ -1,19 +1,16 @@
 //! An ensemble of whole members on the machine's network, of which each is ours or one of Apache ZooKeeper, on the same configuration and the same data.
 
-use std::fs::File;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tempfile::TempDir;
-use testkit::apache::{Distribution, Member, remove_empty_logs};
+use testkit::apache::Distribution;
 use testkit::dump::SUPER_DIGEST;
-use testkit::ports::lasting_port;
+use testkit::options::Options;
+use testkit::process::{Cluster, Program};
 use testkit::raw::four_letter;
-use testkit::wait::{blocking, eventually, wait_until};
+use testkit::wait::{blocking, eventually};
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 
 /// How long members may take until they serve. Some are Java processes, which start at the same time.
@@ -30,109 +27,45 @@ pub enum Kind {
     Apache,
 }
 
-/// See the [module page](self).
+/// A [`Cluster`] whose members can also run inside the test's process.
 #[derive(Debug)]
 pub struct Mixed {
-    directory: TempDir,
-    apache: Option<Distribution>,
-    members: Vec<Place>,
-    /// Lines for the configuration of whoever is started from now on.
-    pub settings: &'static str,
-}
-
-#[derive(Debug)]
-struct Place {
-    /// For clients, learners and votes.
-    ports: [SocketAddr; 3],
-    is_observer: bool,
-    running: Option<Running>,
-}
-
-#[derive(Debug)]
-enum Running {
-    Ours(ZkServer),
-    Process(Process),
-    Apache(Member),
-}
-
-/// Is killed when it is dropped.
-#[derive(Debug)]
-struct Process(Child);
-
-impl Process {
-    fn start(data: &Path, config: &Path) -> std::io::Result<Self> {
-        let program = program("zk-server");
-        assert!(
-            program.is_file(),
-            "there is no {}: build it with `cargo build --workspace --bin zk-server`",
-            program.display()
-        );
-        let log = File::create(data.join("server.log"))?;
-        let mut command = Command::new(program);
-        command.arg(config).stdin(Stdio::null());
-        command
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .map(Self)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // An error means that it has ended by itself.
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-/// Whether the system has stopped each thread of this process.
-fn are_stopped(process: i32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).expect("a process");
-    threads.flatten().all(|thread| {
-        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        // The state stands behind the name, which is in parentheses. A thread that has ended has none.
-        stat.rsplit_once(") ")
-            .is_none_or(|(_, state)| state.starts_with('T'))
-    })
-}
-
-/// A program that was built with this one, or with this test.
-///
-/// # Panics
-/// When this process cannot find itself.
-#[must_use]
-pub fn program(name: &str) -> PathBuf {
-    let own = std::env::current_exe().expect("this program");
-    let directory = own.parent().expect("a directory");
-    // Tests lie one directory deeper.
-    let directory = match directory.ends_with("deps") {
-        true => directory.parent().expect("a directory"),
-        false => directory,
-    };
-    directory.join(name)
+    cluster: Cluster,
+    /// The members that currently run as [`Kind::Ours`], by index.
+    embedded: Vec<Option<ZkServer>>,
+    apache: Option<Program>,
+    /// Declared last, so that it is removed after the members have stopped.
+    _directory: TempDir,
 }
 
 impl Mixed {
-    /// So many members that vote, and behind them so many that observe. None of them runs yet. Without Apache ZooKeeper all have to be ours.
+    /// Prepares voters and observers without starting them. `settings` holds extra `zoo.cfg` lines,
+    /// and `apache` is needed for [`Kind::Apache`].
     ///
     /// # Panics
-    /// When there are no ports or no directory for them.
+    /// If ports or directories are not available.
     #[must_use]
-    pub fn prepare(apache: Option<&Distribution>, voters: usize, observers: usize) -> Self {
-        let mut members: Vec<Place> = Vec::new();
-        while members.len() < voters + observers {
-            members.push(Place {
-                ports: std::array::from_fn(|_| lasting_port().expect("a free port")),
-                is_observer: members.len() >= voters,
-                running: None,
-            });
-        }
+    pub fn prepare(
+        settings: &str,
+        apache: Option<&Distribution>,
+        voters: usize,
+        observers: usize,
+    ) -> Self {
+        let options = Options::empty()
+            .set("tickTime", 1000)
+            .set("initLimit", 20)
+            .set("syncLimit", 5)
+            .set("4lw.commands.whitelist", "*")
+            .set("preAllocSize", 64)
+            .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
+            .with_lines(settings);
+        let directory = tempfile::tempdir().expect("a directory");
+        let cluster = Cluster::new(&options, directory.path(), voters, observers);
         Self {
-            directory: tempfile::tempdir().expect("a directory"),
-            apache: apache.cloned(),
-            members,
-            settings: "",
+            cluster: cluster.expect("a cluster"),
+            embedded: (0..voters + observers).map(|_| None).collect(),
+            apache: apache.map(Distribution::program),
+            _directory: directory,
         }
     }
 
@@ -149,19 +82,16 @@ impl Mixed {
     /// # Panics
     /// When one does not start.
     pub async fn start_with(
-        settings: &'static str,
+        settings: &str,
         apache: Option<&Distribution>,
         kinds: &[Kind],
         observers: usize,
     ) -> Self {
-        let mut mixed = Self::prepare(apache, kinds.len(), observers);
-        mixed.settings = settings;
+        let mut mixed = Self::prepare(settings, apache, kinds.len(), observers);
         let ours = std::iter::repeat_n(&Kind::Ours, observers);
         for (member, kind) in kinds.iter().chain(ours).enumerate() {
             // All begin with nothing, and none of them has lost it: so members of ours need not wait until the others have said that.
-            let data = mixed.data(member);
-            std::fs::create_dir_all(&data).expect("a directory for data");
-            std::fs::write(data.join("initialize"), "").expect("a file");
+            std::fs::write(mixed.data(member).join("initialize"), "").expect("a file");
             mixed.run(member, *kind).await;
         }
         // Whoever was quick may have elected each other. Of two with the same history the greater number wins.
@@ -182,36 +112,32 @@ impl Mixed {
     /// When it is none.
     #[must_use]
     pub fn ours(&self, member: usize) -> &ZkServer {
-        match &self.members[member].running {
-            Some(Running::Ours(server)) => server,
-            _ => panic!("no member of ours runs there"),
-        }
+        let server = self.embedded[member].as_ref();
+        server.expect("the member runs in this process")
     }
 
     /// Where learners and voters connect to a member.
     #[must_use]
     pub fn peer_ports(&self, member: usize) -> [SocketAddr; 2] {
-        let [_, quorum, election] = self.members[member].ports;
-        [quorum, election]
+        self.cluster.peer_addrs(member)
     }
 
     /// Where clients of a member connect.
     #[must_use]
     pub fn addr(&self, member: usize) -> String {
-        self.members[member].ports[0].to_string()
+        self.cluster.members[member].addr().to_string()
     }
 
     /// Where clients of all members connect.
     #[must_use]
     pub fn addrs(&self) -> String {
-        let addrs: Vec<_> = (0..self.members.len()).map(|at| self.addr(at)).collect();
-        addrs.join(",")
+        self.cluster.connect_string()
     }
 
     /// Where a member has its files.
     #[must_use]
     pub fn data(&self, member: usize) -> PathBuf {
-        self.directory.path().join((member + 1).to_string())
+        self.cluster.members[member].data_dir()
     }
 
     /// Starts a member that does not run, on the data that it has.
@@ -219,33 +145,26 @@ impl Mixed {
     /// # Panics
     /// When it does not start.
     pub async fn run(&mut self, member: usize, kind: Kind) {
-        let data = self.data(member);
-        std::fs::create_dir_all(&data).expect("a directory for data");
-        std::fs::write(data.join("myid"), (member + 1).to_string()).expect("myid");
-        let config = data.join("zoo.cfg");
-        std::fs::write(&config, self.config(member)).expect("a configuration");
-        let running = match kind {
-            Kind::Apache => {
-                let apache = self.apache.as_ref().expect("it was said to be there");
-                remove_empty_logs(&data).expect("they are files");
-                Running::Apache(Member::start(apache, &config).expect("Java"))
-            }
-            Kind::Process => {
-                let process = Process::start(&data, &config);
-                Running::Process(process.expect("a process"))
-            }
+        let server = &mut self.cluster.members[member];
+        let program = match kind {
+            Kind::Apache => self.apache.clone().expect("a distribution was passed"),
+            Kind::Process => Program::built().expect("zk-server"),
             Kind::Ours => {
-                let config = zoo_cfg::read(&config).expect("a file").config;
-                let server = ZkServerBuilder::from_config(config.expect("a configuration"));
-                Running::Ours(server.start().await.expect("a member"))
+                let file = server.write_config().expect("a writable directory");
+                let config = zoo_cfg::read(&file).expect("a file").config;
+                let builder = ZkServerBuilder::from_config(config.expect("a configuration"));
+                self.embedded[member] = Some(builder.start().await.expect("a member"));
+                return;
             }
         };
-        self.members[member].running = Some(running);
+        let command = server.command(&program).expect("a writable directory");
+        server.spawn(command).expect("a process");
     }
 
     /// Ends a member as SIGKILL does.
     pub async fn kill(&mut self, member: usize) {
-        if let Some(Running::Ours(server)) = self.members[member].running.take() {
+        self.cluster.members[member].kill();
+        if let Some(server) = self.embedded[member].take() {
             server.crash().await;
         }
     }
@@ -255,26 +174,11 @@ impl Mixed {
     /// # Panics
     /// When none runs there.
     pub fn freeze(&self, member: usize, frozen: bool) {
-        let process = match &self.members[member].running {
-            Some(Running::Ours(server)) if frozen => {
-                server.freeze();
-                return;
-            }
-            Some(Running::Ours(server)) => return server.thaw(),
-            Some(Running::Process(process)) => process.0.id(),
-            Some(Running::Apache(process)) => process.id(),
-            None => panic!("no member runs there"),
-        };
-        let process = i32::try_from(process).expect("numbers of processes are small");
-        let signal = if frozen {
-            Signal::SIGSTOP
-        } else {
-            Signal::SIGCONT
-        };
-        kill(Pid::from_raw(process), signal).expect("a process");
-        if frozen {
-            // Until then a thread of it may still write what it is sent.
-            wait_until("all its threads stand still", || are_stopped(process));
+        match (&self.embedded[member], frozen) {
+            (Some(server), true) => drop(server.freeze()),
+            (Some(server), false) => server.thaw(),
+            (None, true) => self.cluster.members[member].pause(),
+            (None, false) => self.cluster.members[member].resume(),
         }
     }
 
@@ -284,8 +188,7 @@ impl Mixed {
     /// When it was never started.
     #[must_use]
     pub fn log(&self, member: usize) -> String {
-        let log = std::fs::read(self.data(member).join("server.log"));
-        String::from_utf8_lossy(&log.expect("a log")).into_owned()
+        self.cluster.members[member].log()
     }
 
     /// Whether these bytes are in the files that a member has written.
@@ -309,33 +212,9 @@ impl Mixed {
         std::fs::remove_dir_all(self.data(member).join("version-2")).expect("files");
     }
 
-    fn config(&self, member: usize) -> String {
-        let data = self.data(member);
-        let mut text = format!(
-            "tickTime=1000\ninitLimit=20\nsyncLimit=5\ndataDir={}\n4lw.commands.whitelist=*\nadmin.enableServer=false\n\
-             preAllocSize=64\nDigestAuthenticationProvider.superDigest={SUPER_DIGEST}\n{}",
-            data.display(),
-            self.settings
-        );
-        for (at, place) in self.members.iter().enumerate() {
-            let [clients, quorum, election] = place.ports;
-            let role = match place.is_observer {
-                true => "observer",
-                false => "participant",
-            };
-            text += &format!(
-                "server.{}=127.0.0.1:{}:{}:{role};{clients}\n",
-                at + 1,
-                quorum.port(),
-                election.port()
-            );
-        }
-        text
-    }
-
     /// What a member says that it is, if it serves.
     pub async fn mode(&self, member: usize) -> Option<String> {
-        let addr = self.members[member].ports[0];
+        let addr = self.cluster.members[member].addr();
         let answer = blocking(move || four_letter(addr, "srvr")).await.ok()?;
         let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
         mode.map(str::to_owned)
@@ -348,8 +227,9 @@ impl Mixed {
     pub async fn until_all_serve(&self) -> usize {
         eventually("all members serve", START, async || {
             let mut leader = None;
-            for (at, place) in self.members.iter().enumerate() {
-                if place.running.is_some() && self.mode(at).await? == "leader" {
+            for (at, server) in self.cluster.members.iter().enumerate() {
+                let is_running = server.pid().is_some() || self.embedded[at].is_some();
+                if is_running && self.mode(at).await? == "leader" {
                     leader = Some(at);
                 }
             }

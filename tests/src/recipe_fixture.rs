@@ -1,67 +1,71 @@
-//! What the tests of recipes share: one server for all tests of a program, clients with or without a faulty network, and
-//! functions that look for nodes, watches and tasks that were left behind.
+//! The fixture for recipe tests: a server, clients with or without a faulty network, and checks
+//! for leaked nodes and watches.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use crate::target::Target;
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::raw::{end_session, four_letter};
-use testkit::wait::{PATIENCE, eventually};
+use testkit::wait::{PATIENCE, blocking, eventually};
 use zk_client::{Client, IntoPath, SessionState, Stat};
 use zk_proto::ZPathBuf;
 use zk_recipes::{InterProcessMutex, Participant};
 
+use crate::backend::{Backend, Connect as _, tcp_builder};
+use crate::target::Target;
+
 /// A session timeout that no test waits for.
 pub const LONG: Duration = Duration::from_secs(30);
-/// A session timeout that tests do wait for: the shortest that the server of these tests grants, with room for a busy machine.
+/// A session timeout that tests wait for. On real servers it must allow for a busy machine.
 pub const SHORT: Duration = Duration::from_millis(1500);
 
-/// The server of this binary, and a path on it for one test.
+/// A server, and a path on it for one test.
 pub struct RecipeFixture {
-    server: Arc<Target>,
+    /// The server. A real one is shared with other tests.
+    pub server: Backend,
     /// A path that no other test uses.
     pub path: String,
 }
 
 impl RecipeFixture {
-    /// The server, started by the first test that needs it and ended by the last; `name` is the test's own path.
+    /// Returns a fixture on the default [`Backend`]. `name` must be unique among the tests.
     pub async fn new(name: &str) -> Self {
-        static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
-        let server = tokio::task::spawn_blocking(|| {
-            let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-            shared.upgrade().unwrap_or_else(|| {
-                let server = Arc::new(Target::start(Options::default()).expect("a server"));
-                *shared = Arc::downgrade(&server);
-                server
-            })
-        });
-        Self {
-            server: server.await.expect("a server"),
-            path: format!("/mutex-{name}"),
+        match Backend::simulated(&Options::default()) {
+            Some(server) => Self::on(server, name),
+            None => Self::real(name).await,
         }
     }
 
-    /// Where the server listens.
-    #[must_use]
-    pub fn addr(&self) -> SocketAddr {
-        self.server.addr()
+    /// Returns a fixture on a real server, for tests that need sockets, threads or the wall clock.
+    pub async fn real(name: &str) -> Self {
+        // The first test that needs the server starts it, and the last one stops it.
+        static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
+        let target = blocking(|| {
+            let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+            shared.upgrade().unwrap_or_else(|| {
+                let target = Arc::new(Target::start(Options::default()).expect("a server"));
+                *shared = Arc::downgrade(&target);
+                target
+            })
+        });
+        Self::on(Backend::real(target.await), name)
     }
 
-    /// A client, connected directly.
-    ///
-    /// # Panics
-    /// When it does not come up.
+    fn on(server: Backend, name: &str) -> Self {
+        let path = format!("/mutex-{name}");
+        Self { server, path }
+    }
+
+    /// Connects a client directly.
     pub async fn client(&self) -> Client {
-        connect(self.addr(), LONG).await
+        self.server.client(LONG).await
     }
 
-    /// A client behind a network of its own.
-    pub async fn proxied(&self, timeout: Duration) -> (Client, Proxy) {
-        let proxy = Proxy::start(self.addr()).await.expect("a port");
-        (connect(proxy.addr(), timeout).await, proxy)
+    /// Connects a client through a dedicated proxy.
+    pub async fn proxied(&self, session_timeout: Duration) -> (Client, Proxy) {
+        let proxy = self.server.proxy().await;
+        (proxy.client(session_timeout).await, proxy)
     }
 
     /// The mutex on the path, an instance of its own.
@@ -73,43 +77,14 @@ impl RecipeFixture {
         InterProcessMutex::new(client, &self.path).expect("a path")
     }
 
-    /// Ends a client's session at the server, behind its back: see [`end_session`].
+    /// Closes a client's session from another connection.
     pub async fn kill_session(&self, client: &Client) {
-        let (session_id, passwd) = client.session_credentials().expect("a session");
-        let addrs = self.server.addrs();
-        let kill = move || {
-            // At the member where the client is: it loses its connection there. From another one it would first hear of its nodes.
-            let sid = format!("sid=0x{:x},", session_id.0);
-            let is_there = |addr: &SocketAddr| {
-                four_letter(*addr, "cons").is_ok_and(|connections| connections.contains(&sid))
-            };
-            let there = addrs.iter().copied().find(is_there);
-            end_session(there.unwrap_or(addrs[0]), session_id, passwd.as_bytes())
-        };
-        let ended = tokio::task::spawn_blocking(kill).await;
-        ended.expect("no panic").expect("the session ended");
+        self.server.kill_session(client).await;
     }
 
-    /// How many watches the server keeps below this test's path.
+    /// Returns the number of watches below this test's path.
     pub async fn watches(&self) -> usize {
-        let (addrs, path) = (self.server.addrs(), self.path.clone());
-        tokio::task::spawn_blocking(move || {
-            let mut count = 0;
-            for addr in addrs {
-                let text = four_letter(addr, "wchp").expect("an answer");
-                let mut ours = false;
-                for line in text.lines() {
-                    if line.starts_with('/') {
-                        ours = line.starts_with(&path);
-                    } else if ours && !line.trim().is_empty() {
-                        count += 1;
-                    }
-                }
-            }
-            count
-        })
-        .await
-        .expect("a count")
+        self.server.watches_below(&self.path).await
     }
 
     /// The children of this test's path, whoever has made them.
@@ -176,12 +151,8 @@ pub async fn holder(mutex: &InterProcessMutex) -> Option<Participant> {
 /// # Panics
 /// When it does not come up.
 pub async fn connect(addr: SocketAddr, timeout: Duration) -> Client {
-    Client::builder(addr.to_string())
-        .expect("an address")
-        .session_timeout(timeout)
-        .connect()
-        .await
-        .expect("a session")
+    let client = tcp_builder(addr, timeout).connect().await;
+    client.expect("a session")
 }
 
 /// Waits until the client's state is as wanted.

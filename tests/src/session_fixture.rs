@@ -1,63 +1,52 @@
-//! What the tests of a session need: one server, a faulty network, a client behind it, and a second client without that
-//! network, which reads the true state.
-//!
-//! The environment chooses the server.
+//! The fixture for session tests: a client behind a faulty network, and a second client that reads
+//! the true state.
 
 use std::time::Duration;
 
-use zk_client::retry::{Retry, RetryForever};
-use zk_client::{Client, SessionState, StateChanges};
-
-use crate::target::Target;
 use testkit::options::Options;
 use testkit::proxy::Proxy;
 use testkit::wait::PATIENCE;
+use zk_client::retry::{Retry, RetryForever};
+use zk_client::{Client, SessionState, StateChanges};
 
-/// The scene.
+use crate::backend::{Backend, Connect as _};
+use crate::recipe_fixture::LONG;
+
+/// A dedicated server with a node `/a` that holds `0`, and two clients.
 #[derive(Debug)]
 pub struct SessionFixture {
     /// The server.
-    pub target: Target,
-    /// The network between it and [`client`](Self::client).
+    pub server: Backend,
+    /// The network between the server and [`client`](Self::client).
     pub proxy: Proxy,
-    /// Through the proxy.
+    /// Connected through the proxy.
     pub client: Client,
-    /// Past it.
+    /// Connected directly, to the same member.
     pub witness: Client,
 }
 
 impl SessionFixture {
-    /// With a session of this timeout through the proxy, and a node `/a` that holds `0`.
-    ///
-    /// # Errors
-    /// When there is no server.
+    /// Starts the default [`Backend`]. `session_timeout` is for the client behind the proxy.
+    pub async fn start(session_timeout: Duration) -> Self {
+        Self::on(Backend::start(Options::default()).await, session_timeout).await
+    }
+
+    /// Like [`start`](Self::start), on a given server.
     ///
     /// # Panics
-    /// When a server that is there cannot be used.
-    ///
-    /// # Cancellation
-    /// As [`Target::launch`].
-    pub async fn start(options: Options, timeout: Duration) -> Result<Self, String> {
-        let target = Target::launch(options).await?;
-        // On an ensemble both clients are at one member: what one has written is there when the other one reads.
-        let addr = target.addr();
-        let proxy = Proxy::start(addr).await.expect("a port for the proxy");
-        let client = Client::builder(proxy.addr().to_string())
-            .expect("an address is a host")
-            .session_timeout(timeout)
-            .connect()
-            .await
-            .expect("a session through the proxy");
-        let witness = Client::connect(addr.to_string())
-            .await
-            .expect("a session past the proxy");
+    /// If the server cannot be used.
+    pub async fn on(server: Backend, session_timeout: Duration) -> Self {
+        let server = server.pinned();
+        let proxy = server.proxy().await;
+        let client = proxy.client(session_timeout).await;
+        let witness = server.client(LONG).await;
         witness.create("/a", "0").await.expect("a node to work on");
-        Ok(Self {
-            target,
+        Self {
+            server,
             proxy,
             client,
             witness,
-        })
+        }
     }
 }
 

@@ -1,8 +1,13 @@
-//! The server to test against, which the environment chooses: starts, restarts and ends it.
+//! A real server to test against, selected by `ZK_TEST_SERVER`.
 //!
-//! `ZK_TEST_SERVER` is `embedded` (the default), `ensemble` (three members of ours), `mortal-leaders` (an ensemble whose leaders are
-//! killed again and again), `apache` (Apache ZooKeeper 3.8.0, from Debian's package) or `apache-3.9` (jars named by
-//! `ZK_39_CLASSPATH`). If the chosen server is not installed, the test fails and says so.
+//! | value | server |
+//! |---|---|
+//! | not set | ours in this process, with `forceSync=no`; [fixtures](crate::backend) simulate it |
+//! | `embedded` | ours in this process |
+//! | `ensemble` | three members of ours |
+//! | `mortal-leaders` | an ensemble of ours whose leaders are killed repeatedly |
+//! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
+//! | `apache-3.9` | Apache ZooKeeper from the jars in `ZK_39_CLASSPATH` |
 //!
 //! On an ensemble, each client that asks for an address gets that of another member. So what one client has written may not be
 //! there yet when another one reads: a test that wants to see it waits for it, or says `sync`.
@@ -11,9 +16,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use tempfile::TempDir;
-use testkit::apache::{self, Distribution};
-use testkit::gate;
+use testkit::apache::Distribution;
 use testkit::options::Options;
+use testkit::process::{self, Program};
 
 use crate::differential::execute::Stage;
 use crate::embedded;
@@ -21,6 +26,12 @@ use crate::members::{Disks, Members};
 
 /// Names the variable that chooses the server.
 pub const SERVER: &str = "ZK_TEST_SERVER";
+
+/// Returns whether the environment selects a server.
+#[must_use]
+pub fn is_selected() -> bool {
+    std::env::var_os(SERVER).is_some_and(|name| !name.is_empty())
+}
 
 /// Which server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +86,7 @@ pub struct Target {
 enum Server {
     Embedded(embedded::Server),
     Ensemble(Members),
-    Apache(apache::Server),
+    Apache(process::Server, Program),
 }
 
 impl Target {
@@ -83,7 +94,11 @@ impl Target {
     ///
     /// # Errors
     /// When it cannot be had or does not come up.
-    pub fn start(options: Options) -> Result<Self, String> {
+    pub fn start(mut options: Options) -> Result<Self, String> {
+        if !is_selected() {
+            // A slow disk must not slow the default suite or cause timeouts in it.
+            options = options.set("forceSync", "no");
+        }
         let scratch = TempDir::new().map_err(|error| format!("no scratch directory: {error}"))?;
         let kind = Kind::from_environment();
         let mut target = Self::start_on(kind, options, scratch.path(), Disks::Simulated)?;
@@ -136,10 +151,9 @@ impl Target {
             Kind::Apache => Distribution::debian(),
             Kind::Apache39 => Distribution::from_environment_39(),
         };
-        let distribution =
-            distribution.inspect_err(|why| gate::not_run("the server that was asked for", why))?;
-        let server = apache::Server::start(&distribution, &options, directory)?;
-        Ok(Self::new(kind, Server::Apache(server)))
+        let program = distribution?.program();
+        let server = process::Server::start(&program, &options, directory)?;
+        Ok(Self::new(kind, Server::Apache(server, program)))
     }
 
     fn new(kind: Kind, server: Server) -> Self {
@@ -162,7 +176,7 @@ impl Target {
         match &self.server {
             Server::Embedded(server) => server.addr(),
             Server::Ensemble(members) => members.addr(),
-            Server::Apache(server) => server.addr(),
+            Server::Apache(server, _) => server.addr(),
         }
     }
 
@@ -187,7 +201,7 @@ impl Target {
     pub fn embedded(&self) -> Option<&zk_server_lite::ZkServer> {
         match &self.server {
             Server::Embedded(server) => server.server(),
-            Server::Ensemble(_) | Server::Apache(_) => None,
+            Server::Ensemble(_) | Server::Apache(..) => None,
         }
     }
 
@@ -199,7 +213,7 @@ impl Target {
         match &mut self.server {
             Server::Embedded(server) => server.kill(),
             Server::Ensemble(members) => members.kill(),
-            Server::Apache(server) => {
+            Server::Apache(server, _) => {
                 server.kill();
                 Ok(())
             }
@@ -222,7 +236,14 @@ impl Target {
                 Ok(())
             }
             Server::Ensemble(members) => members.freeze(frozen),
-            Server::Apache(server) => server.freeze(frozen),
+            Server::Apache(server, _) => {
+                if frozen {
+                    server.pause();
+                } else {
+                    server.resume();
+                }
+                Ok(())
+            }
         }
     }
 
@@ -234,7 +255,7 @@ impl Target {
         match &mut self.server {
             Server::Embedded(server) => server.start_again(),
             Server::Ensemble(members) => members.start_again(),
-            Server::Apache(server) => server.start_again(),
+            Server::Apache(server, program) => server.restart(program),
         }
     }
 }

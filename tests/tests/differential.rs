@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use testkit::apache::Distribution;
 use testkit::dump::SUPER_DIGEST;
-use testkit::gate;
 use testkit::many_servers::ManyServers;
 use testkit::options::Options;
 use tests::differential::execute::{Record, play};
@@ -66,6 +65,7 @@ fn both(
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn a_seeded_history_looks_the_same_on_both_servers() {
     let (judge, peer, found) = match Kind::from_environment() {
         Kind::Apache39 => (
@@ -75,9 +75,7 @@ fn a_seeded_history_looks_the_same_on_both_servers() {
         ),
         _ => (Kind::Apache, Peer::V38, Distribution::debian()),
     };
-    let Some(distribution) = gate::need("differential", found) else {
-        return;
-    };
+    let distribution = found.unwrap();
     let seeds = match number("ZK_DIFF_SEED", 0) {
         0 => vec![1, 2, 3],
         seed => vec![seed],

@@ -149,7 +149,7 @@ pub(crate) fn run(
             }
             bar.inc(1);
         }
-        server.kill()?;
+        server.kill();
         rows.push(row);
     }
     Ok(rows)

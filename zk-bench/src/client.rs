@@ -125,7 +125,7 @@ pub(crate) fn run(
             bar.inc(1);
         }
     }
-    server.kill()?;
+    server.kill();
     Ok(rows)
 }
 

@@ -139,7 +139,7 @@ pub(crate) fn run(
                     .push(run.sample);
                 bar.inc(1);
             }
-            server.kill()?;
+            server.kill();
         }
     }
     Ok(figures)

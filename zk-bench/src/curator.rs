@@ -152,7 +152,7 @@ pub(crate) fn run(
                 bar.inc(1);
             }
         }
-        server.kill()?;
+        server.kill();
     }
     Ok(rows)
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use crate::failure::{Outcome, Tried, demand};
 use crate::procfs;
-use crate::server::{FILES, Forcing, Kind, Places, Programs, Server};
+use crate::server::{FILES, Forcing, Kind, Programs, Server, prepare_ensemble};
 use crate::workload;
 
 /// Files with many nodes.
@@ -35,7 +35,7 @@ impl Forest {
         programs.require(&[Kind::Ours])?;
         let (server, _) = Server::start(Kind::Ours, programs, dir, Forcing::On)?;
         let filled = workload::fill(server.target().addr, nodes)?;
-        server.kill()?;
+        server.kill();
         Ok(Self {
             files: dir.join("data").join(FILES),
             last: filled.last,
@@ -66,17 +66,19 @@ impl Forest {
         dir: &Path,
         members: usize,
     ) -> Outcome<Joined> {
-        let places = Places::new(kind, dir, Forcing::On, members)?;
-        for at in 1..members {
-            self.copy_to(&places.files(at))?;
+        let mut started = prepare_ensemble(kind, dir, Forcing::On, members)?;
+        let mut new = started.remove(0);
+        for member in &started {
+            self.copy_to(&member.files())?;
         }
-        let started = (1..members).map(|at| places.spawn(programs, at));
-        let mut started: Vec<_> = started.collect::<Outcome<_>>()?;
+        for member in &mut started {
+            member.launch(programs)?;
+        }
         for member in &mut started {
             member.serves(&self.last)?;
         }
         let begun = Instant::now();
-        let mut new = places.spawn(programs, 0)?;
+        new.launch(programs)?;
         new.serves(&self.last)?;
         let ms = begun.elapsed().as_secs_f64() * 1e3;
         started.push(new);

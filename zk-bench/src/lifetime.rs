@@ -195,7 +195,8 @@ pub(crate) fn start(stage: &Stage<'_>) -> Outcome<Figures> {
             time.as_secs_f64() * 1e3,
             Bounds::AtMost(50.0, 10.0),
         );
-        server.kill()
+        server.kill();
+        Ok(())
     })
 }
 
@@ -229,7 +230,7 @@ pub(crate) fn memory(stage: &Stage<'_>, nodes: usize, sessions: usize) -> Outcom
             Bounds::None,
         );
         drop(hub);
-        server.kill()?;
+        server.kill();
 
         let dir = dir.join("filled");
         let (server, _) = Server::start(kind, stage.programs, &dir, Forcing::On)?;
@@ -258,7 +259,8 @@ pub(crate) fn memory(stage: &Stage<'_>, nodes: usize, sessions: usize) -> Outcom
                 Bounds::None,
             );
         }
-        server.kill()
+        server.kill();
+        Ok(())
     })
 }
 
@@ -279,7 +281,7 @@ pub(crate) fn recovery(stage: &Stage<'_>, nodes: usize, kills: usize) -> Outcome
         let (mut server, _) = Server::start(kind, stage.programs, dir, Forcing::On)?;
         let filled = workload::fill(server.target().addr, nodes)?;
         for _ in 0..kills {
-            server.kill()?;
+            server.kill();
             let begun = Instant::now();
             server = Server::spawn(kind, stage.programs, dir, Forcing::On)?;
             server.serves(&filled.last)?;
@@ -303,7 +305,8 @@ pub(crate) fn recovery(stage: &Stage<'_>, nodes: usize, kills: usize) -> Outcome
                 Bounds::None,
             );
         }
-        server.kill()
+        server.kill();
+        Ok(())
     })
 }
 

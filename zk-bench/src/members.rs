@@ -16,7 +16,7 @@ use crate::joins::{Forest, Joined};
 use crate::limits::forces_at_once;
 use crate::procfs;
 use crate::sample::{Sample, Spread};
-use crate::server::{Forcing, Kind, Places, Programs, Server};
+use crate::server::{Forcing, Kind, Programs, Server, prepare_ensemble};
 use crate::table::{self, Table};
 use crate::workload::{PIPELINED_CREATES, SINGLE_CREATES, Span, Target};
 
@@ -159,9 +159,11 @@ fn measure(
         Some(forest) => Some(forest.join(kind, programs, scratch(dir)?.path(), plan.members)?),
     };
     let scratch = scratch(dir)?;
-    let places = Places::new(kind, scratch.path(), Forcing::On, plan.members)?;
+    let mut members = prepare_ensemble(kind, scratch.path(), Forcing::On, plan.members)?;
     let begun = Instant::now();
-    let mut members = places.spawn_all(programs)?;
+    for member in &mut members {
+        member.launch(programs)?;
+    }
     for member in &mut members {
         member.serves("/")?;
     }
@@ -225,7 +227,7 @@ async fn until_the_next_write(mut members: Vec<Server>) -> Result<f64, Lost> {
     client.create("/pulse", "").await?;
     let leader = members.pop().ok_or("there are no members")?;
     let killed = Instant::now();
-    leader.kill().map_err(|error| error.to_string())?;
+    leader.kill();
     // Sent when the old leader is gone for certain, so nobody else can have answered it.
     client.set_data("/pulse", "").idempotent().await?;
     let pause = killed.elapsed().as_secs_f64() * 1e3;

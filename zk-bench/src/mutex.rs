@@ -102,7 +102,7 @@ pub(crate) fn run(
                 bar.inc(1);
             }
             rows.extend(pair);
-            server.kill()?;
+            server.kill();
         }
     }
     Ok(rows)

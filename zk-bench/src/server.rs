@@ -1,17 +1,16 @@
 //! The server processes to measure: `zk-server`, Apache ZooKeeper from Debian's jars, and the null server of this
 //! program.
 //!
-//! Each has a scratch directory from its caller and a port that was free a moment before. It writes its output to
-//! `server.log` there, and is killed when the value is dropped. The real servers read the same `zoo.cfg`, with defaults
-//! except for `maxClientCnxns=0` and no admin server. A server counts as started when it has opened a session and
-//! answered a read.
+//! Each runs as a [`testkit::process::Server`] with default settings, except for `maxClientCnxns=0`.
+//! A server counts as started when it has opened a session and replied to a read.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use testkit::options::Options;
+use testkit::process::{self, Cluster, Program};
 
 use crate::conn::Plain;
 use crate::failure::{Failure, Outcome, Tried, demand};
@@ -85,7 +84,6 @@ impl Programs {
     pub(crate) fn find(ours: Option<PathBuf>) -> Outcome<Self> {
         let this = this_program()?;
         let ours = ours.unwrap_or_else(|| this.with_file_name("zk-server"));
-        // Servers run in their own directories.
         let ours = std::path::absolute(&ours).tried(|| format!("resolve {}", ours.display()))?;
         Ok(Self {
             ours,
@@ -155,142 +153,75 @@ fn this_program() -> Outcome<PathBuf> {
     std::env::current_exe().tried(|| "find this program".into())
 }
 
-/// The places of an ensemble's members: each has a directory of its own below one, and can be started alone.
-pub(crate) struct Places {
+/// Prepares an ensemble in `dir`, without starting it. Among equal members the last one leads.
+pub(crate) fn prepare_ensemble(
     kind: Kind,
+    dir: &Path,
     forcing: Forcing,
-    dir: PathBuf,
-    addresses: Vec<SocketAddr>,
-    /// What the configurations of all have in common.
-    members: String,
+    members: usize,
+) -> Outcome<Vec<Server>> {
+    let options = options(forcing).set("initLimit", 30).set("syncLimit", 5);
+    let cluster = Cluster::new(&options, dir, members, 0).map_err(Failure::Missing)?;
+    let members = cluster.members.into_iter();
+    Ok(members.map(|process| Server { kind, process }).collect())
 }
 
-impl Places {
-    pub(crate) fn new(kind: Kind, dir: &Path, forcing: Forcing, members: usize) -> Outcome<Self> {
-        let addresses = (0..members).map(|_| free_address());
-        let mut text = "initLimit=30\nsyncLimit=5\n".to_owned();
-        for id in 1..=members {
-            let (quorum, election) = (free_address()?.port(), free_address()?.port());
-            text += &format!("server.{id}=127.0.0.1:{quorum}:{election}\n");
-        }
-        Ok(Self {
-            kind,
-            forcing,
-            dir: dir.to_owned(),
-            addresses: addresses.collect::<Outcome<_>>()?,
-            members: text,
-        })
-    }
-
-    /// Where the logs and snapshots of a member go.
-    pub(crate) fn files(&self, at: usize) -> PathBuf {
-        self.data(at).join(FILES)
-    }
-
-    fn data(&self, at: usize) -> PathBuf {
-        self.dir.join((at + 1).to_string()).join("data")
-    }
-
-    /// Starts a member; returns at once. Among equals the last one will lead.
-    pub(crate) fn spawn(&self, programs: &Programs, at: usize) -> Outcome<Server> {
-        let (dir, data) = (self.dir.join((at + 1).to_string()), self.data(at));
-        fs::create_dir_all(&data).tried(|| format!("create {}", data.display()))?;
-        fs::write(data.join("myid"), (at + 1).to_string()).tried(|| "write myid".into())?;
-        let (addr, members) = (self.addresses[at], &self.members);
-        Server::launch(self.kind, programs, &dir, self.forcing, addr, members)
-    }
-
-    /// Starts all of them; returns at once.
-    pub(crate) fn spawn_all(&self, programs: &Programs) -> Outcome<Vec<Server>> {
-        let places = 0..self.addresses.len();
-        places.map(|at| self.spawn(programs, at)).collect()
+fn options(forcing: Forcing) -> Options {
+    let options = Options::empty().set("tickTime", 2000);
+    let options = options.set("maxClientCnxns", 0);
+    match forcing {
+        Forcing::On => options,
+        Forcing::Off => options.set("forceSync", "no"),
     }
 }
 
-/// A running server.
+/// A server to measure. Dropping it kills the process.
 pub(crate) struct Server {
     pub(crate) kind: Kind,
-    child: Child,
-    addr: SocketAddr,
-    dir: PathBuf,
+    process: process::Server,
 }
 
 impl Server {
-    /// Starts on `dir`, which it may have served before; returns at once.
+    /// Starts a standalone server on `dir`, which may already hold data, without waiting for it.
     pub(crate) fn spawn(
         kind: Kind,
         programs: &Programs,
         dir: &Path,
         forcing: Forcing,
     ) -> Outcome<Self> {
-        Self::launch(kind, programs, dir, forcing, free_address()?, "")
+        let process = process::Server::new(&options(forcing), dir).map_err(Failure::Missing)?;
+        let mut server = Self { kind, process };
+        server.launch(programs)?;
+        Ok(server)
     }
 
-    fn launch(
-        kind: Kind,
-        programs: &Programs,
-        dir: &Path,
-        forcing: Forcing,
-        addr: SocketAddr,
-        members: &str,
-    ) -> Outcome<Self> {
-        fs::create_dir_all(dir).tried(|| format!("create {}", dir.display()))?;
-        let config = dir.join("zoo.cfg");
-        let mut text = format!(
-            "tickTime=2000\ndataDir={}\nclientPort={}\nclientPortAddress=127.0.0.1\nmaxClientCnxns=0\nadmin.enableServer=false\n{members}",
-            dir.join("data").display(),
-            addr.port(),
-        );
-        let mut command = match kind {
-            Kind::Ours | Kind::Baseline => {
-                if forcing == Forcing::Off {
-                    text.push_str("forceSync=no\n");
-                }
-                let mut command = Command::new(match kind {
-                    Kind::Baseline => programs.baseline()?,
-                    _ => &programs.ours,
-                });
-                command.arg(&config);
-                command
-            }
+    /// Spawns the process, without waiting for it to serve.
+    pub(crate) fn launch(&mut self, programs: &Programs) -> Outcome<()> {
+        let run = |program| self.process.command(&program).map_err(Failure::Missing);
+        let mut command = match self.kind {
+            Kind::Ours => run(Program::Ours(programs.ours.clone()))?,
+            Kind::Baseline => run(Program::Ours(programs.baseline()?.to_owned()))?,
             Kind::Apache => {
-                let mut command = Command::new("java");
-                command.arg("-Xmx2g");
-                if forcing == Forcing::Off {
-                    command.arg("-Dzookeeper.forceSync=no");
-                }
-                command.args([
-                    "-cp",
-                    &APACHE_JARS.map(|jar| format!("{JARS}/{jar}")).join(":"),
-                ]);
-                command
-                    .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
-                    .arg(&config);
-                command
+                // Unlike in tests, the JIT compiler and garbage collector keep their defaults.
+                let class_path = APACHE_JARS.map(|jar| format!("{JARS}/{jar}")).join(":");
+                run(Program::Apache {
+                    java: "java".into(),
+                    options: vec!["-Xmx2g".into(), "-cp".into(), class_path.into()],
+                })?
             }
             Kind::Null => {
                 let mut command = Command::new(this_program()?);
-                command.args(["null", "--listen", &addr.to_string()]);
+                command.args(["null", "--listen", &self.process.addr().to_string()]);
                 command
             }
         };
-        fs::write(&config, text).tried(|| format!("write {}", config.display()))?;
-        let log = File::create(dir.join("server.log")).tried(|| "create server.log".into())?;
-        let errors = log.try_clone().tried(|| "share server.log".into())?;
-        let child = command
-            .current_dir(dir)
-            .env_remove("RUST_LOG")
-            .stdin(Stdio::null())
-            .stdout(log)
-            .stderr(errors)
-            .spawn()
-            .tried(|| format!("start {kind}"))?;
-        Ok(Self {
-            kind,
-            child,
-            addr,
-            dir: dir.to_owned(),
-        })
+        command.env_remove("RUST_LOG");
+        self.process.spawn(command).map_err(Failure::Missing)
+    }
+
+    /// Returns the directory of its logs and snapshots.
+    pub(crate) fn files(&self) -> PathBuf {
+        self.process.data_dir().join(FILES)
     }
 
     /// Starts and waits until it serves; the time from the start of the process to the first answered read.
@@ -310,7 +241,7 @@ impl Server {
     pub(crate) fn serves(&mut self, path: &str) -> Outcome<()> {
         let deadline = Instant::now() + START_PATIENCE;
         loop {
-            let served = match Plain::try_open(self.addr, ATTEMPT_PATIENCE) {
+            let served = match Plain::try_open(self.process.addr(), ATTEMPT_PATIENCE) {
                 // A server that starts may still drop the session it has just opened.
                 Ok(mut plain) => plain.call(wire::get_data(path, false)).map(|(err, _)| err),
                 Err(error) => Err(Failure::Io("could not open a session".into(), error)),
@@ -328,54 +259,37 @@ impl Server {
                     return Err(Failure::TimedOut(format!(
                         "{} does not serve ({failure}):\n{}",
                         self.kind,
-                        self.log()
+                        self.process.log_tail()
                     )));
                 }
                 Err(_) => {}
             }
-            if let Ok(Some(status)) = self.child.try_wait() {
+            if let Some(status) = self.process.exit_status() {
                 return Err(Failure::Missing(format!(
                     "{} ended with {status}:\n{}",
                     self.kind,
-                    self.log()
+                    self.process.log_tail()
                 )));
             }
             pause();
         }
     }
 
-    fn log(&self) -> String {
-        let text = fs::read(self.dir.join("server.log")).unwrap_or_default();
-        String::from_utf8_lossy(&text[text.len().saturating_sub(2_000)..]).into_owned()
-    }
-
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid().expect("the server was launched")
     }
 
     pub(crate) fn target(&self) -> Target {
         Target {
-            addr: self.addr,
+            addr: self.process.addr(),
             pid: Some(self.pid()),
             exact: self.kind != Kind::Null,
         }
     }
 
-    /// SIGKILL, and the end of the process awaited.
-    pub(crate) fn kill(mut self) -> Outcome<()> {
-        self.end().tried(|| format!("end {}", self.kind))
-    }
-
-    fn end(&mut self) -> std::io::Result<()> {
-        self.child.kill()?;
-        self.child.wait().map(|_| ())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have ended by itself, which its user has seen as a lost connection.
-        let _ended = self.end();
+    /// Sends SIGKILL and reaps the process.
+    pub(crate) fn kill(mut self) {
+        self.process.kill();
     }
 }
 
@@ -385,11 +299,4 @@ impl Drop for Server {
 )]
 fn pause() {
     std::thread::sleep(ATTEMPT_PAUSE);
-}
-
-/// A loopback port that nobody listens at right now.
-fn free_address() -> Outcome<SocketAddr> {
-    let listener =
-        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).tried(|| "find a free port".into())?;
-    listener.local_addr().tried(|| "find a free port".into())
 }

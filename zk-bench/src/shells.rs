@@ -103,7 +103,7 @@ pub(crate) fn run(
             }
             rows.push(row);
         }
-        server.kill()?;
+        server.kill();
     }
     Ok(rows)
 }

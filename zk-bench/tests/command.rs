@@ -72,7 +72,7 @@ fn every_workload_finds_the_embedded_server_faultless_and_leaves_nothing_behind(
         "--workload",
         names,
         "--seconds",
-        "1",
+        testkit::scaled("0.05", "1"),
         "--warm",
         "0.05",
         "--json",
@@ -130,6 +130,7 @@ fn an_unknown_workload_is_refused_by_name() {
 }
 
 #[test]
+#[ignore = "slow: measures for several seconds"]
 fn our_client_is_found_and_measured_in_a_program_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let output = zk_bench(&[
@@ -153,6 +154,7 @@ fn our_client_is_found_and_measured_in_a_program_of_its_own() {
 }
 
 #[test]
+#[ignore = "slow: measures for several seconds"]
 fn contenders_of_our_recipes_answer_each_line_with_figures() {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

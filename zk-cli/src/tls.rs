@@ -5,7 +5,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use pkcs8::der::asn1::OctetStringRef;
+use pkcs8::der::{Decode as _, Encode as _};
+use pkcs8::{PrivateKeyInfoRef, SubjectPublicKeyInfoRef};
+use sec1::EcPrivateKey;
 use zk_client::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -118,7 +121,7 @@ impl Wanted {
                     .to_owned(),
             );
         };
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crypto_provider());
         let judge = Judge::new(&trusted, self.any_host, Arc::clone(&provider))?;
         let versions = self.enabled.or(self.protocol);
         let versions = versions.unwrap_or_else(|| ALL.to_vec());
@@ -137,7 +140,9 @@ impl Wanted {
                         own.display()
                     )
                 })?;
-                let config = config.with_client_auth_cert(certificates(&own)?, key);
+                let chain = certificates(&own)?;
+                let key = with_public_point(&key, &chain[0]).unwrap_or(key);
+                let config = config.with_client_auth_cert(chain, key);
                 config.map_err(|error| format!("{}: {error}", own.display()))?
             }
         };
@@ -174,6 +179,20 @@ impl Store {
     }
 }
 
+#[cfg(feature = "aws-lc-rs")]
+fn crypto_provider() -> CryptoProvider {
+    tokio_rustls::rustls::crypto::aws_lc_rs::default_provider()
+}
+
+#[cfg(not(feature = "aws-lc-rs"))]
+#[allow(
+    deprecated,
+    reason = "`ring` lacks post-quantum key exchange; the feature `aws-lc-rs` adds it"
+)]
+fn crypto_provider() -> CryptoProvider {
+    tokio_rustls::rustls::crypto::ring::default_provider()
+}
+
 /// All that there are here. Java's `TLS` is any of them.
 const ALL: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
 
@@ -195,6 +214,38 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         Ok(found) => Ok(found),
         Err(error) => Err(unreadable(&error)),
     }
+}
+
+/// Adds the certificate's public point to an EC key that has none. Returns `None` for other keys.
+///
+/// The point is optional (RFC 5915, section 3) and Java omits it, but `ring` requires it. `ring`
+/// also checks that it matches the private key, so a wrong certificate is still rejected.
+fn with_public_point(
+    key: &PrivateKeyDer<'_>,
+    certificate: &CertificateDer<'_>,
+) -> Option<PrivateKeyDer<'static>> {
+    let private = match key {
+        PrivateKeyDer::Pkcs8(key) => {
+            let info = PrivateKeyInfoRef::from_der(key.secret_pkcs8_der()).ok()?;
+            info.private_key.as_bytes()
+        }
+        PrivateKeyDer::Sec1(key) => key.secret_sec1_der(),
+        _ => return None,
+    };
+    let private = EcPrivateKey::from_der(private).ok()?;
+    if private.public_key.is_some() {
+        return None;
+    }
+    let public = ParsedCertificate::try_from(certificate).ok()?;
+    let public = public.subject_public_key_info();
+    let public = SubjectPublicKeyInfoRef::from_der(&public).ok()?;
+    let completed = EcPrivateKey {
+        public_key: public.subject_public_key.as_bytes(),
+        ..private
+    };
+    let completed = completed.to_der().ok()?;
+    let info = PrivateKeyInfoRef::new(public.algorithm, OctetStringRef::new(&completed).ok()?);
+    Some(PrivateKeyDer::Pkcs8(info.to_der().ok()?.into()))
 }
 
 /// Whether a certificate is that of an authority: its extension `basicConstraints` says so, or it is of the first version, which has no extensions.

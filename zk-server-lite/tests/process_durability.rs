@@ -2,14 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use testkit::gate;
 use testkit::lossy_disk::{Loss, LossyDisk};
+use testkit::options::Options;
+use testkit::process::{Program, Server, Signal};
 use testkit::raw::{self, RawConnection, Reply, create};
 use testkit::wait::wait_until;
 use zk_proto::jute::{Decode, Reader};
@@ -17,69 +18,43 @@ use zk_proto::session::PathWatchRequest;
 use zk_proto::{ErrorCode, OpCode, Stat, Xid};
 use zk_server_lite::ZkServer;
 
-/// A running binary; killed when dropped.
-#[derive(Debug)]
-struct Process {
-    child: Child,
-    address: SocketAddr,
+const BINARY: &str = env!("CARGO_BIN_EXE_zk-server");
+
+/// Returns a server with these extra `zoo.cfg` lines, and the command that runs it.
+fn prepare(dir: &Path, more: &str) -> (Server, Command) {
+    let options = Options::empty().set("tickTime", 500).with_lines(more);
+    let server = Server::new(&options, dir).unwrap();
+    let command = server.command(&Program::Ours(BINARY.into())).unwrap();
+    (server, command)
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Spawns the command, and returns the address in its `ready on` line.
+fn launch(server: &mut Server, command: Command) -> SocketAddr {
+    server.spawn(command).unwrap();
+    let mut addr = None;
+    wait_until("the server is ready", || {
+        let (status, log) = (server.exit_status(), server.log());
+        assert_eq!(status, None, "{log}");
+        let line = log.split_once("ready on ");
+        let line = line.and_then(|(_, rest)| rest.split_once('\n'));
+        addr = line.map(|(addr, _)| addr.parse().unwrap());
+        addr.is_some()
+    });
+    addr.unwrap()
 }
 
-fn command(dir: &Path, more: &str) -> Command {
-    let file = dir.join("zoo.cfg");
-    let data = dir.join("data");
-    std::fs::create_dir_all(&data).unwrap();
-    let text = format!(
-        "tickTime=500\ndataDir={}\nclientPort=0\nclientPortAddress=127.0.0.1\n{more}",
-        data.display()
-    );
-    std::fs::write(&file, text).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_zk-server"));
-    command
-        .arg(file)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    command
+fn start(dir: &Path, more: &str) -> Server {
+    let (mut server, command) = prepare(dir, more);
+    assert_eq!(launch(&mut server, command), server.addr());
+    server
 }
 
-/// Starts a server, and waits until clients can connect. If it does not come up, the test fails with its log.
-fn start(dir: &Path, more: &str) -> Process {
-    launch(dir, command(dir, more))
-}
-
-/// Starts it on a disk that can lose what was not forced.
-fn start_on(disk: &LossyDisk, dir: &Path, more: &str) -> Process {
-    let mut command = command(dir, more);
+/// Starts a server on a disk that can lose what was not fsynced.
+fn start_on(disk: &LossyDisk, dir: &Path, more: &str) -> Server {
+    let (mut server, mut command) = prepare(dir, more);
     disk.attach(&mut command).unwrap();
-    launch(dir, command)
-}
-
-fn launch(dir: &Path, mut command: Command) -> Process {
-    let log = dir.join("server.log");
-    command.stderr(std::fs::File::create(&log).unwrap());
-    let ready = wait_until_ready(command.spawn().unwrap());
-    ready.unwrap_or_else(|said| panic!("{said:?}\n{}", std::fs::read_to_string(log).unwrap()))
-}
-
-/// The server, or what it said in place of the line that it is ready.
-fn wait_until_ready(mut child: Child) -> Result<Process, String> {
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap())
-        .read_line(&mut line)
-        .unwrap();
-    match line.trim().strip_prefix("ready on ") {
-        Some(address) => Ok(Process {
-            child,
-            address: address.parse().unwrap(),
-        }),
-        None => Err(line),
-    }
+    launch(&mut server, command);
+    server
 }
 
 /// Creates nodes, many at a time, until told to stop; says how many were acknowledged for sure.
@@ -117,11 +92,11 @@ fn fs_d1_nothing_acknowledged_is_lost_by_sigkill() {
     for round in 0..3 {
         let data = tempfile::tempdir_in(dir.path()).unwrap();
         let mut process = start(data.path(), "snapCount=400\n");
-        let address = process.address;
-        acknowledged += create_until_cut(address, || process.child.kill().unwrap());
+        let address = process.addr();
+        acknowledged += create_until_cut(address, || process.kill());
         drop(process);
         let process = start(data.path(), "");
-        let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+        let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
         let lost = (0..1000)
             .filter(|n| client.get(&format!("/n{n}")).is_none())
             .count();
@@ -131,53 +106,54 @@ fn fs_d1_nothing_acknowledged_is_lost_by_sigkill() {
 }
 
 /// Lets a server be killed while it writes, and cuts its power then. Returns how many of the acknowledged writes are lost.
-fn lost_by_a_cut(dir: &Path, more: &str, loss: Loss) -> Option<usize> {
+fn lost_by_a_cut(dir: &Path, more: &str, loss: Loss) -> usize {
     let disk = LossyDisk::new(&dir.join("data"), &dir.join("notes"));
-    let disk = gate::need("a cut of the power", disk)?;
+    let disk = disk.unwrap();
     let mut process = start_on(&disk, dir, more);
-    let address = process.address;
-    let acknowledged = create_until_cut(address, || process.child.kill().unwrap());
+    let address = process.addr();
+    let acknowledged = create_until_cut(address, || process.kill());
     assert!(acknowledged >= 1000);
     drop(process);
     disk.cut(loss).unwrap();
     let process = start_on(&disk, dir, more);
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());
-    Some(lost.count())
+    lost.count()
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn fs_d1_nothing_acknowledged_is_lost_by_a_power_cut() {
     for loss in [Loss::All, Loss::Some(1), Loss::Some(2), Loss::Some(3)] {
         let dir = tempfile::tempdir().unwrap();
         let lost = lost_by_a_cut(dir.path(), "snapCount=400\npreAllocSize=64\n", loss);
-        assert!(lost.is_none_or(|lost| lost == 0), "{loss:?}: {lost:?}");
+        assert_eq!(lost, 0, "{loss:?}");
     }
 }
 
 /// Which shows, too, that the test above can fail.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn a_power_cut_takes_what_was_not_forced() {
     let dir = tempfile::tempdir().unwrap();
     let lost = lost_by_a_cut(dir.path(), "forceSync=no\n", Loss::All);
-    assert!(lost.is_none_or(|lost| lost >= 1000), "{lost:?}");
+    assert!(lost >= 1000, "{lost}");
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn fs_d8_a_full_disk_ends_the_server_and_loses_nothing_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let disk = LossyDisk::new(&dir.path().join("data"), &dir.path().join("notes"));
-    let Some(disk) = gate::need("a full disk", disk) else {
-        return;
-    };
+    let disk = disk.unwrap();
     let mut process = start_on(&disk, dir.path(), "preAllocSize=64\n");
-    let acknowledged = create_until_cut(process.address, || disk.set_full(true).unwrap());
-    assert_eq!(process.child.wait().unwrap().code(), Some(1));
-    let log = std::fs::read_to_string(dir.path().join("server.log")).unwrap();
+    let acknowledged = create_until_cut(process.addr(), || disk.set_full(true).unwrap());
+    assert_eq!(process.wait().code(), Some(1));
+    let log = process.log();
     assert!(log.contains("No space left on device"), "{log}");
     disk.set_full(false).unwrap();
     let process = start_on(&disk, dir.path(), "");
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());
     assert_eq!(lost.count(), 0);
 }
@@ -186,19 +162,14 @@ fn fs_d8_a_full_disk_ends_the_server_and_loses_nothing_acknowledged() {
 fn sigterm_ends_it_cleanly_and_everything_is_there_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = start(dir.path(), "");
-    let (mut client, session) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, session) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"one", 0), ErrorCode::OK);
     assert_eq!(client.create("/e", b"", 1), ErrorCode::OK);
-    let kill = Command::new("kill")
-        .arg("-TERM")
-        .arg(process.child.id().to_string())
-        .status()
-        .unwrap();
-    assert!(kill.success());
-    assert_eq!(process.child.wait().unwrap().code(), Some(0));
+    process.signal(Signal::SIGTERM);
+    assert_eq!(process.wait().code(), Some(0));
     client.expect_closed();
     let process = start(dir.path(), "");
-    let mut client = RawConnection::open(process.address).unwrap();
+    let mut client = RawConnection::open(process.addr()).unwrap();
     assert!(
         client
             .attach(10_000, session.session_id, session.passwd.as_bytes())
@@ -210,27 +181,18 @@ fn sigterm_ends_it_cleanly_and_everything_is_there_again() {
     assert!(client.get("/e").is_some());
 }
 
-fn signal(process: &Process, name: &str) {
-    let kill = Command::new("kill")
-        .arg(name)
-        .arg(process.child.id().to_string())
-        .status()
-        .unwrap();
-    assert!(kill.success());
-}
-
 #[test]
 fn unforced_writes_and_a_log_directory_of_its_own_survive_a_clean_end() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("logs");
     let more = format!("forceSync=no\ndataLogDir={}\n", logs.display());
     let mut process = start(dir.path(), &more);
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     for n in 0..50 {
         assert_eq!(client.create(&format!("/n{n}"), b"x", 0), ErrorCode::OK);
     }
-    signal(&process, "-TERM");
-    assert_eq!(process.child.wait().unwrap().code(), Some(0));
+    process.signal(Signal::SIGTERM);
+    assert_eq!(process.wait().code(), Some(0));
     let has = |folder: &Path, start: &str| {
         let mut entries = std::fs::read_dir(folder.join("version-2")).unwrap();
         entries.any(|entry| {
@@ -242,27 +204,9 @@ fn unforced_writes_and_a_log_directory_of_its_own_survive_a_clean_end() {
     let data = dir.path().join("data");
     assert!(has(&data, "snapshot.") && !has(&data, "log."));
     let process = start(dir.path(), &more);
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     for n in 0..50 {
         assert_eq!(client.get(&format!("/n{n}")).as_deref(), Some(&b"x"[..]));
-    }
-}
-
-/// A stop takes effect some time after the signal was sent: waits until every thread of the process stands still.
-fn wait_until_stopped(pid: u32) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    let is_stopped = |task: &Path| {
-        let stat = std::fs::read_to_string(task.join("stat")).unwrap();
-        // The state follows the name, which is in parentheses.
-        let state = stat.rsplit_once(") ").unwrap().1;
-        state.starts_with('T')
-    };
-    while !std::fs::read_dir(format!("/proc/{pid}/task"))
-        .unwrap()
-        .all(|task| is_stopped(&task.unwrap().path()))
-    {
-        assert!(std::time::Instant::now() < deadline, "it does not stop");
-        std::thread::yield_now();
     }
 }
 
@@ -270,11 +214,10 @@ fn wait_until_stopped(pid: u32) {
 fn fs_k2_a_stop_longer_than_the_session_timeout_ends_no_session_whose_pings_wait() {
     let dir = tempfile::tempdir().unwrap();
     let process = start(dir.path(), "");
-    let (mut client, _) = RawConnection::session(process.address, 1000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 1000).unwrap();
     assert_eq!(client.create("/e", b"", 1), ErrorCode::OK);
-    let (mut other, _) = RawConnection::session(process.address, 10_000).unwrap();
-    signal(&process, "-STOP");
-    wait_until_stopped(process.child.id());
+    let (mut other, _) = RawConnection::session(process.addr(), 10_000).unwrap();
+    process.pause();
     // The stop is what is tested; it has to last longer than the timeout and two ticks.
     let patience = client.stream.read_timeout().unwrap();
     let interval = std::time::Duration::from_millis(300);
@@ -288,7 +231,7 @@ fn fs_k2_a_stop_longer_than_the_session_timeout_ends_no_session_whose_pings_wait
         assert!(silent.is_err(), "a stopped process answers nothing");
     }
     client.stream.set_read_timeout(patience).unwrap();
-    signal(&process, "-CONT");
+    process.resume();
     let reply = client.reply().expect("the waiting ping is answered");
     assert_eq!(reply.header.xid.0, -2);
     assert!(other.get("/e").is_some(), "its session lives");
@@ -306,13 +249,13 @@ fn a_directory_written_by_java_is_served_and_continued() {
             std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
         }
         let mut process = start(dir.path(), "");
-        let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+        let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
         assert!(client.get("/big").is_some_and(|data| data.len() > 1000));
         assert_eq!(client.create("/new", b"ours", 0), ErrorCode::OK);
-        signal(&process, "-TERM");
-        assert_eq!(process.child.wait().unwrap().code(), Some(0));
+        process.signal(Signal::SIGTERM);
+        assert_eq!(process.wait().code(), Some(0));
         let process = start(dir.path(), "");
-        let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+        let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
         assert!(client.get("/big").is_some_and(|data| data.len() > 1000));
         assert_eq!(client.get("/new").as_deref(), Some(&b"ours"[..]));
     }
@@ -322,8 +265,8 @@ fn a_directory_written_by_java_is_served_and_continued() {
 fn fs_d12_a_second_process_on_one_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let first = start(dir.path(), "");
-    let (mut client, _) = RawConnection::session(first.address, 10_000).unwrap();
-    let output = command(dir.path(), "").output().unwrap();
+    let (mut client, _) = RawConnection::session(first.addr(), 10_000).unwrap();
+    let output = prepare(dir.path(), "").1.output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(text.contains("locked by another server process"), "{text}");
@@ -333,9 +276,15 @@ fn fs_d12_a_second_process_on_one_directory_is_refused() {
 #[test]
 fn a_wrong_configuration_is_refused_with_its_line() {
     let dir = tempfile::tempdir().unwrap();
-    let output = command(dir.path(), "no.such.key=1\nmaxClientCnxns=lots\n")
-        .output()
-        .unwrap();
+    let run = |more: &str| {
+        let (file, data) = (dir.path().join("zoo.cfg"), dir.path().display());
+        let text = format!(
+            "tickTime=500\ndataDir={data}\nclientPort=0\nclientPortAddress=127.0.0.1\n{more}"
+        );
+        std::fs::write(&file, text).unwrap();
+        Command::new(BINARY).arg(file).output().unwrap()
+    };
+    let output = run("no.such.key=1\nmaxClientCnxns=lots\n");
     assert_eq!(output.status.code(), Some(2));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
@@ -343,9 +292,7 @@ fn a_wrong_configuration_is_refused_with_its_line() {
             && text.contains("line 5: no.such.key is not a known key"),
         "{text}"
     );
-    let output = command(dir.path(), "server.1=a:2888:3888\nserver.2=b:2888:3888\n")
-        .output()
-        .unwrap();
+    let output = run("server.1=a:2888:3888\nserver.2=b:2888:3888\n");
     assert_eq!(output.status.code(), Some(2));
 }
 
@@ -359,25 +306,12 @@ fn a_containers_configuration_starts_a_standalone_server_on_the_port_of_its_serv
                 autopurge.snapRetainCount=3\nautopurge.purgeInterval=0\nmaxClientCnxns=60\nstandaloneEnabled=true\n\
                 admin.enableServer=true\nserver.1=localhost:2888:3888;127.0.0.1:0\n";
     std::fs::write(dir.path().join("zoo.cfg"), text).unwrap();
-    let mut child = Command::new(env!("CARGO_BIN_EXE_zk-server"))
-        .arg("zoo.cfg")
-        .current_dir(dir.path())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut ready = String::new();
-    BufReader::new(child.stdout.take().unwrap())
-        .read_line(&mut ready)
-        .unwrap();
-    let address = ready
-        .trim()
-        .strip_prefix("ready on ")
-        .expect("a ready line");
-    let (mut client, _) = RawConnection::session(address.parse().unwrap(), 10_000).unwrap();
+    let mut command = Command::new(BINARY);
+    command.arg("zoo.cfg").current_dir(dir.path());
+    let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
+    let (mut client, _) = RawConnection::session(launch(&mut server, command), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
-    child.kill().unwrap();
-    let log = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+    let log = server.log();
     // A link may lead to the directory for temporary files.
     let real = dir.path().canonicalize().unwrap();
     for name in ["data", "datalog"] {
@@ -390,18 +324,16 @@ fn a_containers_configuration_starts_a_standalone_server_on_the_port_of_its_serv
     );
 }
 
-/// Starts the binary from a shell that first sets limits. Its log goes to a file.
-fn start_limited(dir: &Path, limits: &str, more: &str) -> (Process, std::path::PathBuf) {
-    let server = command(dir, more);
-    let log = dir.join("stderr");
+/// Starts a server from a shell that first sets resource limits.
+fn start_limited(dir: &Path, limits: &str, more: &str) -> Server {
+    let (mut server, command) = prepare(dir, more);
     let mut shell = Command::new("sh");
     shell
         .args(["-c", &format!("{limits} && exec \"$0\" \"$1\"")])
-        .arg(server.get_program())
-        .args(server.get_args())
-        .stdout(Stdio::piped())
-        .stderr(std::fs::File::create(&log).unwrap());
-    (wait_until_ready(shell.spawn().unwrap()).unwrap(), log)
+        .arg(command.get_program())
+        .args(command.get_args());
+    launch(&mut server, shell);
+    server
 }
 
 /// Lets connections be many and do nothing.
@@ -429,22 +361,22 @@ fn write_past_a_log_roll(client: &mut RawConnection, dir: &Path) {
 fn connections_leave_the_log_its_descriptors_and_those_above_wait_for_their_turn() {
     let dir = tempfile::tempdir().unwrap();
     // Both limits: there is nothing to raise.
-    let (mut process, log) = start_limited(
+    let mut process = start_limited(
         dir.path(),
         "ulimit -n 200",
         &format!("{CROWD}snapCount=100\n"),
     );
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let mut crowd: Vec<_> = (0..260)
-        .map(|_| RawConnection::open(process.address).unwrap())
+        .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
     wait_until("the reserve is reached, and the log says so", || {
-        let text = std::fs::read_to_string(&log).unwrap();
+        let text = process.log();
         text.contains("no connection is accepted until one ends") && text.contains("limit=200")
     });
     write_past_a_log_roll(&mut client, dir.path());
-    assert!(process.child.try_wait().unwrap().is_none());
+    assert!(process.exit_status().is_none());
     // Who waited is served when others are gone.
     let mut last = crowd.pop().unwrap();
     crowd.truncate(80);
@@ -459,9 +391,9 @@ fn connections_leave_the_log_its_descriptors_and_those_above_wait_for_their_turn
 #[test]
 fn the_binary_takes_all_descriptors_that_it_may_have() {
     let dir = tempfile::tempdir().unwrap();
-    let (process, _) = start_limited(dir.path(), "ulimit -S -n 200", CROWD);
+    let process = start_limited(dir.path(), "ulimit -S -n 200", CROWD);
     let mut crowd: Vec<_> = (0..260)
-        .map(|_| RawConnection::open(process.address).unwrap())
+        .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
     let last = crowd.last_mut().unwrap();
     assert!(
@@ -472,10 +404,11 @@ fn the_binary_takes_all_descriptors_that_it_may_have() {
 }
 
 #[test]
+#[ignore = "slow: uses up a CPU time limit"]
 fn a_process_that_has_had_its_processor_time_ends_with_a_reason_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut process, log) = start_limited(dir.path(), "ulimit -S -t 1", "");
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let mut process = start_limited(dir.path(), "ulimit -S -t 1", "");
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let set = zk_proto::session::SetDataRequest {
         path: "/a".into(),
@@ -495,11 +428,11 @@ fn a_process_that_has_had_its_processor_time_ends_with_a_reason_and_loses_nothin
             version += 1;
         }
     }
-    assert_eq!(process.child.wait().unwrap().code(), Some(1));
-    let text = std::fs::read_to_string(&log).unwrap();
+    assert_eq!(process.wait().code(), Some(1));
+    let text = process.log();
     assert!(text.contains("ulimit -t"), "{text}");
     let process = start(dir.path(), "");
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let get = PathWatchRequest {
         path: "/a".into(),
         watch: false,
@@ -512,8 +445,8 @@ fn a_process_that_has_had_its_processor_time_ends_with_a_reason_and_loses_nothin
 #[test]
 fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (process, log) = start_limited(dir.path(), "true", "maxClientCnxns=2\n");
-    let (mut client, session) = RawConnection::session(process.address, 10_000).unwrap();
+    let process = start(dir.path(), "maxClientCnxns=2\n");
+    let (mut client, session) = RawConnection::session(process.addr(), 10_000).unwrap();
     let peer = client.stream.local_addr().unwrap();
     client.send_bytes(&0x10_0000_i32.to_be_bytes()).unwrap();
     client.expect_closed();
@@ -522,21 +455,19 @@ fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
         session.session_id
     );
     wait_until("the frame's length is logged", || {
-        let text = std::fs::read_to_string(&log).unwrap();
+        let text = process.log();
         text.lines().any(|line| {
             line.contains(&reason) && line.contains("jute.maxbuffer") && line.contains("1048576")
         })
     });
     let _kept = [
-        RawConnection::open(process.address).unwrap(),
-        RawConnection::open(process.address).unwrap(),
+        RawConnection::open(process.addr()).unwrap(),
+        RawConnection::open(process.addr()).unwrap(),
     ];
     for _ in 0..100 {
-        RawConnection::open(process.address)
-            .unwrap()
-            .expect_closed();
+        RawConnection::open(process.addr()).unwrap().expect_closed();
     }
-    let text = std::fs::read_to_string(&log).unwrap();
+    let text = process.log();
     let lines = text
         .lines()
         .filter(|line| line.contains("(maxClientCnxns=2)"));
@@ -547,8 +478,8 @@ fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
 fn a_log_that_outgrows_the_file_size_limit_ends_the_server_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     // In units of 512 bytes.
-    let (mut process, log) = start_limited(dir.path(), "ulimit -f 2000", "");
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let mut process = start_limited(dir.path(), "ulimit -f 2000", "");
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let set = zk_proto::session::SetDataRequest {
         path: "/a".into(),
@@ -565,32 +496,26 @@ fn a_log_that_outgrows_the_file_size_limit_ends_the_server_with_a_reason() {
         acknowledged += 1;
         assert!(acknowledged < 100, "a log of 1 MB holds all this");
     }
-    assert_eq!(process.child.wait().unwrap().code(), Some(1));
-    let text = std::fs::read_to_string(&log).unwrap();
+    assert_eq!(process.wait().code(), Some(1));
+    let text = process.log();
     assert!(
         text.contains("the data directory failed") && text.contains("File too large"),
         "{text}"
     );
     let process = start(dir.path(), "");
-    let (mut client, _) = RawConnection::session(process.address, 10_000).unwrap();
+    let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.get("/a").map(|data| data.len()), Some(100_000));
 }
 
 #[test]
 fn help_says_what_there_is() {
-    let output = Command::new(env!("CARGO_BIN_EXE_zk-server"))
-        .arg("--help")
-        .output()
-        .unwrap();
+    let output = Command::new(BINARY).arg("--help").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.status.success() && text.contains("zoo.cfg") && text.contains("RUST_LOG"),
         "{text}"
     );
-    let mut none = Command::new(env!("CARGO_BIN_EXE_zk-server"))
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut none = Command::new(BINARY).stderr(Stdio::piped()).spawn().unwrap();
     let mut text = String::new();
     none.stderr
         .take()
@@ -608,21 +533,16 @@ fn help_says_what_there_is() {
 fn a_directory_is_all_that_a_first_server_needs() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("new");
-    let start = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_zk-server"));
+    let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
+    let mut restart = || {
+        let mut command = Command::new(BINARY);
         command.args(["--port", "0", "--data-dir"]).arg(&data);
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::null());
-        wait_until_ready(child.spawn().unwrap()).unwrap()
-    };
-    let process = start();
-    let connect = |process: &Process| {
-        let address = (std::net::Ipv4Addr::LOCALHOST, process.address.port());
+        let port = launch(&mut server, command).port();
+        let address = (std::net::Ipv4Addr::LOCALHOST, port);
         RawConnection::session(address.into(), 10_000).unwrap().0
     };
-    let created = connect(&process).create("/a", b"kept", 0);
-    assert_eq!(created, ErrorCode::OK);
-    drop(process);
-    assert_eq!(connect(&start()).get("/a").as_deref(), Some(&b"kept"[..]));
+    assert_eq!(restart().create("/a", b"kept", 0), ErrorCode::OK);
+    assert_eq!(restart().get("/a").as_deref(), Some(&b"kept"[..]));
 }
 
 /// A process that is being started has copies of all sockets for a moment, and a listening one would keep the port busy.

@@ -38,10 +38,7 @@ const TURN: Duration = Duration::from_millis(20);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-        .with_writer(std::io::stderr)
-        .init();
+    examples::log::init();
     let Arguments {} = Arguments::parse();
     match run().await {
         Ok(true) => ExitCode::SUCCESS,

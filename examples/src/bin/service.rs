@@ -3,7 +3,7 @@
 //! The replicas elect a leader, which runs the job. On SIGTERM (`kill`, systemd, Kubernetes) and SIGINT (Ctrl-C) a replica stops the
 //! job, gives the leadership back and closes its session: the next one begins at once. When a replica is killed, or its machine fails,
 //! the next one begins when the servers have ended its session: after the session timeout, and one tick of theirs more at most.
-//! `cargo run -p examples --bin failover` shows both with this program.
+//! `cargo run -p examples -F full --bin failover` shows both with this program.
 //!
 //! The exit status is 0 after a stop that was asked for, 1 if the job or the election failed, so that a start may help, and 2 if an
 //! argument is wrong. `docs/recipes.md` has a unit for systemd and a probe for Kubernetes.

@@ -1,7 +1,10 @@
 //! The examples run by themselves, and judge their own result: on the embedded server inside their process, or with `--connect` on the server that
 //! `ZK_TEST_SERVER` names.
 
+mod follow;
 mod replaced;
+mod service;
+mod test_your_service;
 
 use std::process::Command;
 
@@ -80,11 +83,13 @@ fn multi_lock() -> Result<(), Failure> {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn failover() -> Result<(), Failure> {
     runs(env!("CARGO_BIN_EXE_failover"))
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn partitions() -> Result<(), Failure> {
     runs(env!("CARGO_BIN_EXE_partitions"))
 }

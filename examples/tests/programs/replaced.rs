@@ -12,7 +12,7 @@ use examples::processes::Process;
 use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
-use testkit::{gate, java, python};
+use testkit::{java, python};
 use tests::target::Target;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
@@ -80,14 +80,13 @@ fn compiled(directory: &Path) -> Result<String, String> {
 }
 
 #[tokio::test]
+#[ignore = "needs Curator"]
 async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
     const EACH: usize = 25;
     let directory = TempDir::new()?;
     let classes = directory.path().to_owned();
     let compiled = blocking(move || compiled(&classes)).await;
-    let Some(classes) = gate::need("interop_curator", compiled) else {
-        return Ok(());
-    };
+    let classes = compiled.unwrap();
     let server = Target::launch(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
@@ -122,10 +121,9 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
 }
 
 #[tokio::test]
+#[ignore = "needs kazoo"]
 async fn kazoo_and_we_take_a_configuration_in_turn() -> Result<(), Failure> {
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return Ok(());
-    };
+    let python = python::with_kazoo().unwrap();
     let server = Target::launch(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
@@ -182,6 +180,7 @@ fn built(name: &str) -> Result<PathBuf, String> {
 }
 
 #[tokio::test]
+#[ignore = "needs the programs in zk-bench/peers"]
 async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() -> Result<(), Failure>
 {
     let names = [
@@ -191,9 +190,7 @@ async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() ->
         "follow_zookeeper",
     ];
     let others: Result<Vec<_>, _> = names.into_iter().map(built).collect();
-    let Some(mut programs) = gate::need("other Rust clients", others) else {
-        return Ok(());
-    };
+    let mut programs = others.unwrap();
     programs.push(env!("CARGO_BIN_EXE_follow_config").into());
     let server = Target::launch(Options::default()).await?;
     let client = Client::connect(server.connect_string()).await?;

@@ -25,6 +25,7 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
+use crate::proxy::{DUPLEX_BYTES, Proxy};
 use tree::Event;
 pub use tree::{Node, Tree};
 
@@ -116,12 +117,25 @@ impl Fake {
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let accepting = server.state.lock().unwrap().accepting;
-                if accepting {
+                if accepting && socket.set_nodelay(true).is_ok() {
                     tokio::spawn(server.clone().serve(socket));
                 }
             }
         });
         fake
+    }
+
+    /// Returns an in-memory path to this server, which works on tokio's paused clock.
+    #[must_use]
+    pub fn proxy(&self) -> Proxy {
+        let server = self.clone();
+        Proxy::in_memory(move || {
+            let (client, stream) = tokio::io::duplex(DUPLEX_BYTES);
+            if server.state.lock().unwrap().accepting {
+                tokio::spawn(server.clone().serve(stream));
+            }
+            client
+        })
     }
 
     /// The next request of `op` that no earlier rule takes.

@@ -1,11 +1,11 @@
 //! Breaks three processes of `zk-server` while clients work. See `--help`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use tests::mixed::program;
+use testkit::process::Program;
 use tests::storm::{self, plan};
 
 /// Kills, stops and cuts off three processes of zk-server while clients work, cuts their power and fills their disks, and then checks what clients
@@ -27,18 +27,6 @@ struct Arguments {
     unforced: bool,
 }
 
-/// The server that was built together with this program.
-fn server() -> Result<PathBuf, String> {
-    let server = program("zk-server");
-    match server.is_file() {
-        true => Ok(server),
-        false => Err(format!(
-            "there is no {}: build it with `cargo build --workspace --bins`, with --release if this program was",
-            server.display()
-        )),
-    }
-}
-
 fn clean(directory: &Path) {
     if let Err(error) = std::fs::remove_dir_all(directory) {
         eprintln!("{} cannot be removed: {error}", directory.display());
@@ -49,7 +37,7 @@ fn clean(directory: &Path) {
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
-    let prepared = server().and_then(|server| {
+    let prepared = Program::built().and_then(|server| {
         let directory = tempfile::Builder::new().prefix("storm-").tempdir();
         let directory = directory.map_err(|error| format!("no directory for members: {error}"))?;
         Ok((server, directory.keep()))

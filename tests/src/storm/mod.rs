@@ -2,7 +2,6 @@
 //! [`plan`] says that follows from a seed. Then all faults are over, and what clients were told has to be true, on all members.
 //!
 //! * [`members`]: the processes.
-//! * [`relay`]: what they reach each other through.
 //! * [`plan`]: which faults happen when.
 //! * [`clients`]: what clients do, and what has to come of it.
 //!
@@ -15,6 +14,7 @@ use std::thread::{self, ScopedJoinHandle};
 
 use testkit::dump;
 use testkit::lossy_disk::Loss;
+use testkit::process::Program;
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,7 +26,6 @@ use self::plan::{Change, Life, MEMBERS, Step};
 pub mod clients;
 pub mod members;
 pub mod plan;
-pub mod relay;
 
 /// Lines of differences that are told.
 const LINES: usize = 12;
@@ -40,7 +39,11 @@ const READINGS: usize = 10;
 ///
 /// # Panics
 /// When members or clients do not come to an end after the faults.
-pub async fn run(program: &Path, directory: &Path, plan: &[Step]) -> Result<Vec<String>, String> {
+pub async fn run(
+    program: &Program,
+    directory: &Path,
+    plan: &[Step],
+) -> Result<Vec<String>, String> {
     let mut members = Members::start(program, directory, "").await?;
     let addrs = members.addrs();
     let hosts: Vec<_> = addrs.iter().map(ToString::to_string).collect();
@@ -79,7 +82,7 @@ pub async fn run(program: &Path, directory: &Path, plan: &[Step]) -> Result<Vec<
 ///
 /// # Panics
 /// When members or clients do not come to an end.
-pub async fn forget(program: &Path, directory: &Path) -> Result<String, String> {
+pub async fn forget(program: &Program, directory: &Path) -> Result<String, String> {
     let mut members = Members::start(program, directory, "forceSync=no\n").await?;
     let hosts: Vec<_> = members.addrs().iter().map(ToString::to_string).collect();
     let scene = Scene::new(&hosts.join(","));

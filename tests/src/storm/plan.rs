@@ -5,14 +5,23 @@ use std::time::Duration;
 
 use testkit::lossy_disk::Loss;
 
-use super::relay::Passage;
-
 /// How many members there are.
 pub const MEMBERS: usize = 3;
 /// Those that are connected. Each is named once.
 const PAIRS: [(usize, usize); MEMBERS] = [(0, 1), (0, 2), (1, 2)];
 /// The longest time between two changes, in milliseconds.
 const LONGEST: u64 = 2_500;
+
+/// The state of the network between two members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Passage {
+    /// Healthy.
+    Open,
+    /// Silently partitioned: connections stay open, and bytes wait.
+    Held,
+    /// Connections are closed, and new ones are refused.
+    Ended,
+}
 
 /// What a member's process does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,12 +1,10 @@
 //! Runs one session through a random history of network faults, and checks that every answer is true.
 //!
-//! A failure prints the seed: `ZK_CHAOS_SEED=7` replays it, and `ZK_CHAOS_ROUNDS` makes the history longer. A second
+//! A failure prints the seed: `ZK_TEST_SEED=7` replays it, and `ZK_CHAOS_ROUNDS` makes the history longer. A second
 //! client, without the faulty network, reads the true state.
 
 use std::time::Duration;
 
-use testkit::gate;
-use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy, Reach};
 use testkit::wait::PATIENCE;
 use tests::session_fixture::{SessionFixture, connected, patient};
@@ -74,14 +72,10 @@ fn judge(results: &[Result<Stat, Error>], applied: usize, first_version: i32) {
 
 #[tokio::test]
 async fn fs_c18_nothing_that_a_session_is_told_is_a_lie() -> Result<(), Error> {
-    let seed = number("ZK_CHAOS_SEED", fastrand::u64(0..1_000_000));
+    let seed = testkit::seed();
     let rounds = number("ZK_CHAOS_ROUNDS", ROUNDS);
-    println!("ZK_CHAOS_SEED={seed}");
     let mut chance = fastrand::Rng::with_seed(seed);
-    let started = SessionFixture::start(Options::default(), Duration::from_secs(60)).await;
-    let Some(fixture) = gate::need("client_chaos", started) else {
-        return Ok(());
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(60)).await;
     let (client, witness) = (&fixture.client, &fixture.witness);
     let session = client.session_id();
     witness.create("/watched", "").await?;

@@ -4,22 +4,15 @@
 use std::time::Duration;
 
 use tempfile::TempDir;
-use testkit::gate;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Reach};
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use tests::backend::Backend;
 use tests::session_fixture::{SessionFixture, changes, connected, patient, until};
 use tests::target::{Kind, Target};
 use zk_client::{
     CreateMode, ErrorKind, EventKind, OneshotWatch, OpCode, Outcome, SessionState, WatchedEvent,
 };
-
-async fn fixture(test: &str, timeout: Duration) -> Option<SessionFixture> {
-    gate::need(
-        test,
-        SessionFixture::start(Options::default(), timeout).await,
-    )
-}
 
 /// The event, if it is there now.
 async fn now(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
@@ -28,9 +21,7 @@ async fn now(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
 
 #[tokio::test]
 async fn fs_c2_a_protected_create_whose_reply_is_lost_is_one_node_of_this_session() {
-    let Some(fixture) = fixture("fs_c2", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let client = patient(&fixture.client);
     for then_cut in [true, false] {
         let before = fixture
@@ -73,9 +64,8 @@ async fn fs_c2_a_protected_create_whose_reply_is_lost_is_one_node_of_this_sessio
 
 #[tokio::test]
 async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
-    let Some(fixture) = fixture("fs_c4", Duration::from_secs(20)).await else {
-        return;
-    };
+    let server = Backend::real(Target::launch(Options::default()).await.unwrap().into());
+    let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
     // A server alone: an ensemble that had to elect twice would be ahead.
     let kind = match Kind::from_environment() {
         Kind::Ensemble | Kind::MortalLeaders => Kind::Embedded,
@@ -84,9 +74,7 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
     let scratch = TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
     let behind = blocking(move || Target::start_in(kind, Options::default(), &directory)).await;
-    let Some(behind) = gate::need("fs_c4", behind) else {
-        return;
-    };
+    let behind = behind.unwrap();
     // A server of another history, of which it has seen almost nothing, is what a follower that lags looks like.
     for number in 0..50 {
         fixture
@@ -106,7 +94,7 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
     })
     .await;
     assert_eq!(fixture.client.state(), SessionState::Suspended { session });
-    fixture.proxy.set_upstream(fixture.target.addr());
+    fixture.proxy.set_upstream(fixture.server.addr());
     connected(&fixture.client).await;
     assert_eq!(fixture.client.session_id(), session);
     assert_eq!(
@@ -121,10 +109,8 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
 #[tokio::test]
 async fn fs_c7_what_the_server_grants_counts() {
     let options = Options::default().set("maxSessionTimeout", "2000");
-    let started = SessionFixture::start(options, Duration::from_secs(60)).await;
-    let Some(fixture) = gate::need("fs_c7", started) else {
-        return;
-    };
+    let server = Backend::start(options).await;
+    let fixture = SessionFixture::on(server, Duration::from_secs(60)).await;
     assert_eq!(fixture.client.session_timeout(), Duration::from_secs(2));
     let trusted = fixture.client.trusted_for();
     assert!(trusted <= Duration::from_secs(2) * 2 / 3, "{trusted:?}");
@@ -145,9 +131,7 @@ async fn fs_c7_what_the_server_grants_counts() {
 
 #[tokio::test]
 async fn fs_c9_a_watch_in_flight_is_set_once_or_not_at_all() {
-    let Some(fixture) = fixture("fs_c9", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     // Set at the server, the reply lost with the connection: the server's watch is gone too.
     fixture.proxy.swallow_reply(OpCode::GET_DATA, true);
     let once = fixture.client.without_retries();
@@ -173,9 +157,7 @@ async fn fs_c9_a_watch_in_flight_is_set_once_or_not_at_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c10_an_event_is_there_before_anything_that_shows_its_change() {
-    let Some(fixture) = fixture("fs_c10", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let mut below = fixture.client.watch("/b").recursive().await.unwrap();
     fixture.client.create("/b", "").await.unwrap();
     assert_eq!(soon(below.next()).await.unwrap().kind, EventKind::Created);
@@ -201,9 +183,7 @@ async fn fs_c10_an_event_is_there_before_anything_that_shows_its_change() {
 
 #[tokio::test]
 async fn fs_c11_dropped_requests_shift_no_answer() {
-    let Some(fixture) = fixture("fs_c11", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     for number in 0..10 {
         let path = format!("/a/{number}");
         fixture
@@ -230,9 +210,7 @@ async fn fs_c11_dropped_requests_shift_no_answer() {
 
 #[tokio::test]
 async fn fs_c18_what_was_applied_of_a_pipeline_is_its_beginning() {
-    let Some(fixture) = fixture("fs_c18", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     const LONG: usize = 8;
     let mut lengths = Vec::new();
     for round in 0..2 * LONG {
@@ -290,9 +268,7 @@ async fn fs_c18_what_was_applied_of_a_pipeline_is_its_beginning() {
 #[tokio::test]
 async fn fs_k3_an_answer_that_was_long_on_its_way_is_trusted_for_less() {
     let timeout = Duration::from_secs(8);
-    let Some(fixture) = fixture("fs_k3", timeout).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(timeout).await;
     let slow = Duration::from_secs(3);
     fixture.client.exists("/").await.unwrap();
     fixture.proxy.delay(Direction::ToClient, slow);
@@ -325,9 +301,7 @@ async fn fs_c1_a_client_with_its_defaults_reads_through_an_interruption() {
         Interruption::Forgotten,
     ] {
         // A silent connection is left after two thirds of it.
-        let Some(fixture) = fixture("an interruption", Duration::from_secs(4)).await else {
-            return;
-        };
+        let fixture = SessionFixture::start(Duration::from_secs(4)).await;
         let read = || {
             let client = fixture.client.clone();
             tokio::spawn(async move { client.get_data("/a").await })

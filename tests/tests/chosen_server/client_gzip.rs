@@ -3,7 +3,7 @@
 use testkit::proxy::Reach;
 use testkit::wait::soon;
 use tests::recipe_fixture::{LONG, RecipeFixture};
-use zk_client::{Client, Error, ErrorKind, OpCode, Outcome};
+use zk_client::{Error, ErrorKind, OpCode, Outcome};
 use zk_recipes::{CuratorCache, DistributedAtomicLong, SharedValue};
 
 fn is_bad_gzip(error: &Error, path: &str) -> bool {
@@ -95,7 +95,7 @@ async fn recipes_do_as_their_client_does() {
 #[tokio::test]
 async fn what_grows_too_much_is_refused() {
     let fixture = RecipeFixture::new("gzip-bomb").await;
-    let client = Client::builder(fixture.addr().to_string()).unwrap();
+    let client = fixture.server.builder(LONG);
     let limited = client.max_reply_bytes(10_000).connect().await.unwrap();
     let others = fixture.client().await.with_gzip();
     others.create(&fixture.path, vec![0; 10_001]).await.unwrap();

@@ -6,7 +6,6 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use testkit::gate;
 use testkit::options::Options;
 use testkit::wait::PATIENCE;
 use tests::target::Target;
@@ -72,11 +71,8 @@ async fn takes_over(target: &Target, after: &str) {
     client.close().await.expect("closed");
 }
 
-/// What the child does; only ever run as one.
-#[test]
-#[ignore = "the child process of the other tests"]
-fn child() {
-    let told = std::env::var(CHILD).expect("run by another test");
+/// The body of the child process.
+fn child(told: &str) {
     let [address, flavor, way] = told.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{told}");
     };
@@ -130,7 +126,10 @@ async fn leave(target: &Target, flavor: &str, way: &str) {
     let child = move || {
         let mut command = Command::new(binary);
         command
-            .args(["client_leaving::child", "--exact", "--ignored"])
+            .args([
+                "client_leaving::fs_c16_main_may_end_without_close",
+                "--exact",
+            ])
             .env(CHILD, &told);
         let output = command.stdin(Stdio::null()).output().expect("a process");
         let words = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -144,12 +143,16 @@ async fn leave(target: &Target, flavor: &str, way: &str) {
     tokio::task::spawn_blocking(child).await.expect("the child");
 }
 
-#[tokio::test]
-async fn fs_c16_main_may_end_without_close() {
-    let launched = Target::launch(Options::default()).await;
-    let Some(target) = gate::need("client_leaving: main", launched) else {
-        return;
-    };
+#[test]
+fn fs_c16_main_may_end_without_close() {
+    match std::env::var(CHILD) {
+        Ok(told) => child(&told),
+        Err(_) => runtime("current_thread").block_on(parent()),
+    }
+}
+
+async fn parent() {
+    let target = Target::launch(Options::default()).await.unwrap();
     for flavor in RUNTIMES {
         for way in [
             "drops",
@@ -170,10 +173,7 @@ async fn fs_c16_main_may_end_without_close() {
 
 #[tokio::test]
 async fn fs_c16_a_runtime_may_end_without_close() {
-    let launched = Target::launch(Options::default()).await;
-    let Some(target) = gate::need("client_leaving: runtime", launched) else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     let address = target.addr().to_string();
     for flavor in RUNTIMES {
         for in_background in [false, true] {

@@ -1,6 +1,5 @@
 //! Requests and replies that are too long fail alone, and the connection stays.
 
-use testkit::gate;
 use testkit::options::Options;
 use tests::session_fixture::patient;
 use tests::target::Target;
@@ -10,10 +9,6 @@ use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, Se
 const MAX_REQUEST: usize = 0xf_ffff;
 /// What a setData of `/a` has besides its data: header, path, length, version.
 const SET_A: usize = 8 + 4 + 2 + 4 + 4;
-
-async fn server(test: &str, options: Options) -> Option<Target> {
-    gate::need(test, Target::launch(options).await)
-}
 
 fn builder(target: &Target) -> ClientBuilder {
     Client::builder(target.addr().to_string()).expect("an address is a host")
@@ -36,9 +31,7 @@ fn request_too_long(error: &Error) -> bool {
 
 #[tokio::test]
 async fn a_request_over_the_limit_of_servers_disturbs_nobody() {
-    let Some(target) = server("request_over_the_limit", Options::default()).await else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     let client = builder(&target).connect().await.unwrap();
     let states = client.state_changes();
     client.create("/a", "").await.unwrap();
@@ -77,9 +70,7 @@ async fn a_request_over_the_limit_of_servers_disturbs_nobody() {
 
 #[tokio::test]
 async fn an_answer_over_the_clients_limit_fails_alone() {
-    let Some(target) = server("answer_over_the_limit", Options::default()).await else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     // Two megabytes of names, written in several transactions.
     let writer = builder(&target).connect().await.unwrap();
     writer.create("/many", "").await.unwrap();
@@ -124,9 +115,7 @@ async fn an_answer_over_the_clients_limit_fails_alone() {
 #[tokio::test]
 async fn a_server_that_takes_less_is_named_as_the_likely_reason() {
     let options = Options::default().set("jute.maxbuffer", 100_000);
-    let Some(target) = server("server_that_takes_less", options).await else {
-        return;
-    };
+    let target = Target::launch(options).await.unwrap();
     let client = builder(&target).connect().await.unwrap();
     client.create("/a", "").await.unwrap();
     let data = vec![b'x'; 200_000];

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use testkit::apache::{Distribution, Server};
-use testkit::gate;
+use testkit::apache::Distribution;
 use testkit::options::Options;
+use testkit::process::Server;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, SessionId, WatcherType};
 
 /// A server and the scratch directory it lives in.
@@ -15,14 +15,13 @@ struct Running {
     _directory: tempfile::TempDir,
 }
 
-fn start(test: &str, options: &Options) -> Option<Running> {
-    let distribution = gate::need(test, Distribution::debian())?;
+fn start(options: &Options) -> Running {
+    let apache = Distribution::debian().unwrap().program();
     let directory = tempfile::tempdir().unwrap();
-    let server = Server::start(&distribution, options, directory.path()).unwrap();
-    Some(Running {
-        server,
+    Running {
+        server: Server::start(&apache, options, directory.path()).unwrap(),
         _directory: directory,
-    })
+    }
 }
 
 async fn connect(running: &Running) -> Client {
@@ -199,10 +198,9 @@ async fn watches(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Apache ZooKeeper"]
 async fn every_operation_means_on_apache_zookeeper_what_we_think() {
-    let Some(running) = start("client_ops", &Options::default()) else {
-        return;
-    };
+    let running = start(&Options::default());
     let client = connect(&running).await;
     for part in ["bare", "view"] {
         // The same again below a namespace: no operation may see the difference.
@@ -222,11 +220,10 @@ async fn every_operation_means_on_apache_zookeeper_what_we_think() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Apache ZooKeeper"]
 async fn refusals_say_what_to_do_next() {
     let options = Options::default().set("extendedTypesEnabled", false);
-    let Some(running) = start("refusals", &options) else {
-        return;
-    };
+    let running = start(&options);
     let client = connect(&running).await;
     client.create("/a", "").await.unwrap();
     let read_only = vec![Acl::read_unsafe()];

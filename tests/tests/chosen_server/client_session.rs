@@ -2,25 +2,15 @@
 
 use std::time::Duration;
 
-use testkit::gate;
-use testkit::options::Options;
 use testkit::proxy::Direction;
 use testkit::wait::{PATIENCE, eventually};
+use tests::backend::Connect as _;
 use tests::session_fixture::{SessionFixture, changes, connected, until};
-use zk_client::{Client, EventKind, Outcome, SessionState};
-
-async fn fixture(test: &str, timeout: Duration) -> Option<SessionFixture> {
-    gate::need(
-        test,
-        SessionFixture::start(Options::default(), timeout).await,
-    )
-}
+use zk_client::{EventKind, Outcome, SessionState};
 
 #[tokio::test]
 async fn fs_c1_a_cut_at_every_byte_gives_the_truth_or_says_that_it_is_not_known() {
-    let Some(fixture) = fixture("fs_c1", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let (mut sure, mut unknown) = (0, 0);
     // A setData frame of this size has 37 bytes, its reply 88: cuts before, within and after both.
     let cuts = (0..40)
@@ -61,9 +51,7 @@ async fn fs_c1_a_cut_at_every_byte_gives_the_truth_or_says_that_it_is_not_known(
 
 #[tokio::test]
 async fn fs_c5_silence_is_noticed_and_survived() {
-    let Some(fixture) = fixture("fs_c5", Duration::from_secs(3)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(3)).await;
     let session = fixture.client.session_id();
     let mut events = changes(&fixture.client).await;
     fixture.proxy.hold(Direction::ToServer, true);
@@ -79,9 +67,7 @@ async fn fs_c5_silence_is_noticed_and_survived() {
 
 #[tokio::test]
 async fn fs_c6_an_expired_session_ends_its_watches_once_and_a_new_one_follows() {
-    let Some(fixture) = fixture("fs_c6", Duration::from_secs(4)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(4)).await;
     let session = fixture.client.session_id();
     let mut events = changes(&fixture.client).await;
     let (_, watch) = fixture.client.get_data("/a").watch().await.unwrap();
@@ -117,9 +103,7 @@ async fn fs_c6_an_expired_session_ends_its_watches_once_and_a_new_one_follows() 
 
 #[tokio::test]
 async fn fs_c8_a_change_while_away_fires_a_watch_once() {
-    let Some(fixture) = fixture("fs_c8", Duration::from_secs(20)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(20)).await;
     let (_, fired) = fixture.client.get_data("/a").watch().await.unwrap();
     let (_, kept) = fixture.client.get_children("/a").watch().await.unwrap();
     fixture.proxy.refuse(true);
@@ -137,9 +121,7 @@ async fn fs_c8_a_change_while_away_fires_a_watch_once() {
 
 #[tokio::test]
 async fn fs_c16_closing_and_dropping_leave_no_connection() {
-    let Some(fixture) = fixture("fs_c16", Duration::from_secs(10)).await else {
-        return;
-    };
+    let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let gone = |what: &'static str| {
         eventually(what, PATIENCE, || async {
             (fixture.proxy.open() == 0).then_some(())
@@ -155,13 +137,10 @@ async fn fs_c16_closing_and_dropping_leave_no_connection() {
     gone("a closed client's connection ends").await;
     assert!(fixture.witness.exists("/mine").await.unwrap().is_none());
     assert!(fixture.client.get_data("/a").await.is_err());
-    let another = Client::connect(fixture.proxy.addr().to_string())
-        .await
-        .unwrap();
+    let another = fixture.proxy.client(Duration::from_secs(10)).await;
     let clone = another.clone();
     drop(another);
     clone.get_data("/a").await.unwrap();
     drop(clone);
     gone("a dropped client's connection ends").await;
-    drop(fixture.target);
 }

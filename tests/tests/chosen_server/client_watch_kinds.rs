@@ -84,9 +84,7 @@ fn told(kind: Kind, change: Change, there: bool, path: &str) -> Option<(EventKin
 
 #[tokio::test]
 async fn watches_on_one_path_do_not_disturb_each_other() {
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a seed"));
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = RecipeFixture::new("watch-kinds").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);

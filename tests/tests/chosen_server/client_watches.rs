@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use testkit::gate;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{eventually, soon};
+use tests::backend::Connect as _;
 use tests::session_fixture::changes;
 use tests::simulated::Simulated;
 use tests::target::Target;
@@ -18,10 +18,6 @@ use zk_client::retry::{Retry, RetryForever};
 use zk_client::{
     Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionState, WatchedEvent, Zxid,
 };
-
-async fn target(test: &str) -> Option<Target> {
-    gate::need(test, Target::launch(Options::default()).await)
-}
 
 async fn connect(address: impl ToString) -> Client {
     Client::connect(address.to_string()).await.unwrap()
@@ -45,9 +41,7 @@ async fn fs_c8_a_connection_that_dies_within_the_return_of_its_watches_loses_no_
     // A handshake and the answers to so many of them.
     const SHAKE: usize = 41;
     const ANSWER: usize = 20;
-    let Some(target) = target("client_watches: dies within").await else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let (client, witness) = (connect(proxy.addr()).await, connect(target.addr()).await);
     let path = |number: usize| format!("/{number:05}-{}", "n".repeat(400));
@@ -75,9 +69,7 @@ async fn fs_c8_a_connection_that_dies_within_the_return_of_its_watches_loses_no_
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c8_ten_thousand_watches_come_back() {
     const WATCHES: usize = 10_000;
-    let Some(target) = target("client_watches: ten thousand").await else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let (client, witness) = (connect(proxy.addr()).await, connect(target.addr()).await);
     // Long names: some megabytes of paths, far above the frame limit of the server.
@@ -126,9 +118,7 @@ async fn fs_c8_ten_thousand_watches_come_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_server_finds_session_watches_and_ephemerals_again() {
-    let Some(mut target) = target("client_watches: restart").await else {
-        return;
-    };
+    let mut target = Target::launch(Options::default()).await.unwrap();
     let client = connect(target.addr()).await;
     client
         .create("/mine", "")
@@ -163,9 +153,7 @@ async fn a_restarted_server_finds_session_watches_and_ephemerals_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_count_on_every_connection() {
-    let Some(target) = target("client_watches: credentials").await else {
-        return;
-    };
+    let target = Target::launch(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let client = Client::builder(proxy.addr().to_string())
         .unwrap()
@@ -260,13 +248,11 @@ type Seen = Arc<Mutex<BTreeMap<(String, bool), Option<Zxid>>>>;
 /// Changes and faults, with watches that take many requests to be set again.
 #[tokio::test(start_paused = true)]
 async fn fs_c8_no_event_is_lost_or_doubled_in_any_weather() {
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a seed"));
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let server = Simulated::start(Duration::from_millis(100));
-    let writer = server.wire().client(Duration::from_secs(30)).await;
-    let wire = server.wire();
+    let writer = server.proxy().client(Duration::from_secs(30)).await;
+    let wire = server.proxy();
     wire.latency(Duration::from_millis(1));
     let builder = wire
         .builder(Duration::from_secs(3_000))
@@ -293,7 +279,7 @@ async fn fs_c8_no_event_is_lost_or_doubled_in_any_weather() {
     }
     writer.create("/tree", "").await.expect("created");
     followers.spawn(follow_tree(client.clone(), "/tree", seen.clone()));
-    for _ in 0..50 {
+    for _ in 0..testkit::scaled(8, 50) {
         for _ in 0..random.u8(..20) {
             let path = match random.u8(..25) {
                 number @ ..20 => format!("/parent-{number}/child"),
@@ -310,7 +296,7 @@ async fn fs_c8_no_event_is_lost_or_doubled_in_any_weather() {
                 1 => {
                     wire.cut();
                     // Often within the answers to what sets the watches again.
-                    wire.cut_after(random.usize(..30));
+                    wire.cut_after_frames(random.usize(..30));
                 }
                 2 => wire.latency(Duration::from_millis(random.u64(..50))),
                 3 => wire.silence(random.bool()),

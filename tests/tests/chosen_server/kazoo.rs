@@ -7,7 +7,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use testkit::gate;
 use testkit::options::Options;
 use testkit::python;
 use testkit::wait::{PATIENCE, eventually, soon};
@@ -21,10 +20,9 @@ use zk_recipes::{
 };
 
 #[test]
+#[ignore = "needs kazoo"]
 fn kazoo_finds_nothing_to_complain_about() {
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let target = Target::start(Options::default()).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_judge.py");
     let output = Command::new(python)
@@ -44,13 +42,12 @@ fn kazoo_finds_nothing_to_complain_about() {
 
 /// kazoo's counter as it is with `support_curator`: both add to one number.
 #[tokio::test]
+#[ignore = "needs kazoo"]
 async fn a_counter_of_kazoo_is_an_atomic_integer() {
     const ADD: &str = "import sys; from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
 counter = zk.Counter('/counter', support_curator=True); counter += -7; print(counter.value); zk.stop()";
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let start = || Target::start(Options::default());
     let target = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
     let addr = target.addr();
@@ -115,14 +112,13 @@ zk.stop()"
 }
 
 #[tokio::test]
+#[ignore = "needs kazoo"]
 async fn a_mutex_and_the_readers_of_kazoo_wait_for_each_other() {
     const WORK: &str = "lock = zk.ReadLock('/rw')
 for _ in range(2):
     lock.acquire(); print('reads')
     input(); lock.release()";
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let target = Target::launch(Options::default()).await.unwrap();
     let client = connect(target.addr(), LONG).await;
     let writer = InterProcessMutex::builder(&client, "/rw")
@@ -161,13 +157,12 @@ for _ in range(2):
 
 /// Its `Lock` waits for nodes of its own names only, and so does our mutex.
 #[tokio::test]
+#[ignore = "needs kazoo"]
 async fn a_mutex_with_curators_names_is_refused_where_kazoo_holds_a_lock() {
     const WORK: &str = "lock = zk.Lock('/lock')
 lock.acquire(); print('holds')
 input(); lock.release()";
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let target = Target::launch(Options::default()).await.unwrap();
     let client = connect(target.addr(), LONG).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
@@ -189,6 +184,7 @@ input(); lock.release()";
 }
 
 #[tokio::test]
+#[ignore = "needs kazoo"]
 async fn barriers_of_kazoo_are_ours() {
     const WORK: &str = "barrier = zk.Barrier('/barrier')
 barrier.create(); print('set')
@@ -196,9 +192,7 @@ input(); barrier.remove()
 both = zk.DoubleBarrier('/both', 2)
 both.enter(); print('inside')
 both.leave(); print('left')";
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let target = Target::launch(Options::default()).await.unwrap();
     let client = connect(target.addr(), LONG).await;
     let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();

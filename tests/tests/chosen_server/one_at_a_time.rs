@@ -5,7 +5,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
@@ -232,9 +233,7 @@ async fn a_closed_client_ends_holds_and_waits<R: OneAtATime + Guarded>() {
 async fn random_schedules_never_let_two_in<R: OneAtATime + Guarded>() {
     let fixture = fixture::<R>("random").await;
     let watcher = fixture.client().await;
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let inside = Arc::new(AtomicUsize::new(0));
     let highest = Arc::new(std::sync::Mutex::new(None));
     let mut tasks = Vec::new();

@@ -3,18 +3,19 @@
 //! time is in `one_at_a_time`, and what is special about a recipe in its own file.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use testkit::cancel::drop_after;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Reach};
 use testkit::wait::{PATIENCE, eventually, soon};
+use tests::backend::Backend;
 use tests::recipe::{
     Guarded, Held as _, Latches, Queueing, Selectors, fixture, line, line_now, nodes, until_clean,
     until_line,
 };
-use tests::recipe_fixture::{LONG, SHORT, connect, until_state};
-use tests::target::Target;
+use tests::recipe_fixture::{LONG, SHORT, until_state};
 use tokio::task::JoinSet;
 use zk_client::{OpCode, SessionState};
 use zk_recipes::{
@@ -105,7 +106,7 @@ async fn guards_released_at_once_say_so_when_the_node_is_gone<R: Guarded>() {
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
     let runtime = tokio::runtime::Handle::current();
-    for _ in 0..300 {
+    for _ in 0..testkit::scaled(20, 300) {
         let guard = soon(recipe.take()).await.unwrap();
         let guards = [guard.reenter(), guard];
         let (runtime, waiting) = (runtime.clone(), AtomicUsize::new(guards.len()));
@@ -116,8 +117,9 @@ async fn guards_released_at_once_say_so_when_the_node_is_gone<R: Guarded>() {
                     scope.spawn(move || {
                         let released = std::pin::pin!(guard.release());
                         waiting.fetch_sub(1, Ordering::AcqRel);
+                        // Spinning would burn a time slice whenever the other thread has no core.
                         while waiting.load(Ordering::Acquire) > 0 {
-                            std::hint::spin_loop();
+                            std::thread::yield_now();
                         }
                         runtime.block_on(released).unwrap();
                     });
@@ -144,11 +146,17 @@ async fn curator_678_an_attempt_after_a_drop_waits_for_the_own_node_to_go<R: Gua
 /// CURATOR-161: watches must not pile up, however often a recipe is used.
 async fn curator_161_many_uses_leave_no_watch<R: Queueing>() {
     const INSTANCES: usize = 50;
-    let uses = std::env::var("ZK_TEST_USES").map_or(1_000, |uses| uses.parse().unwrap());
+    let uses = std::env::var("ZK_TEST_USES").map_or_else(
+        |_| testkit::scaled(200, 1_000),
+        |uses| uses.parse().unwrap(),
+    );
     let fixture = fixture::<R>("watches").await;
     let clients = [fixture.client().await, fixture.client().await];
     // Five at each path: they also wait for each other.
     let mut running = JoinSet::new();
+    // Holds the first path until a watch has been seen, to prove that `watches` finds them.
+    let first = R::on(&clients[0], &format!("{}/0", fixture.path));
+    let first = soon(first.take()).await.unwrap();
     for instance in 0..INSTANCES {
         let path = format!("{}/{}", fixture.path, instance / 5);
         let recipe = R::on(&clients[instance % 2], &path);
@@ -163,7 +171,11 @@ async fn curator_161_many_uses_leave_no_watch<R: Queueing>() {
             }
         });
     }
-    let mut most = 0;
+    let mut most = eventually("a watch", PATIENCE, async || {
+        Some(fixture.watches().await).filter(|watches| *watches > 0)
+    })
+    .await;
+    first.release().await.unwrap();
     while !running.is_empty() {
         while let Some(done) = running.try_join_next() {
             done.unwrap();
@@ -172,7 +184,7 @@ async fn curator_161_many_uses_leave_no_watch<R: Queueing>() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // One for each node that is waited for or held, and what is on its way.
-    assert!((1..=INSTANCES * 4).contains(&most), "{most} watches");
+    assert!(most <= INSTANCES * 4, "{most} watches");
     eventually("no watches", PATIENCE, async || {
         (fixture.watches().await == 0).then_some(())
     })
@@ -501,11 +513,11 @@ async fn fs_r20_a_path_collected_between_two_uses_is_made_again<R: Queueing>() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
-    let server = Target::launch(options).await.unwrap();
-    let client = connect(server.addr(), LONG).await;
+    let server = Backend::start(options).await;
+    let client = server.client(LONG).await;
     let path = "/locks/deep/below";
     let recipe = R::on(&client, path);
-    for round in 0..90 {
+    for round in 0..testkit::scaled(30, 90) {
         let guard = soon(recipe.take()).await.unwrap();
         guard.is_seen(&client).await;
         guard.release().await.unwrap();

@@ -179,9 +179,7 @@ async fn curator_233_a_member_that_waits_for_others_asks_nothing() {
 async fn curator_318_members_agree_on_whether_they_are_in() {
     let fixture = fixture("agree").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
     let (mut both, mut neither) = (0, 0);

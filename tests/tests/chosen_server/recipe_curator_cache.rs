@@ -2,8 +2,9 @@
 
 use testkit::proxy::Proxy;
 use testkit::wait::soon;
+use tests::backend::Connect as _;
 use tests::cached::{Reader, nodes, truth};
-use tests::recipe_fixture::{LONG, RecipeFixture, connect};
+use tests::recipe_fixture::{LONG, RecipeFixture};
 use zk_client::{Acl, Client, ErrorCode, Id, OpCode, Perms};
 use zk_recipes::{CacheState, CuratorCache, ErrorKind, Group};
 
@@ -14,9 +15,9 @@ async fn fixture(test: &str) -> RecipeFixture {
 /// A client of a server as it is, and one of a server before 3.6.
 async fn both(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
     let new = fixture.proxied(LONG).await;
-    let proxy = Proxy::start(fixture.addr()).await.unwrap();
+    let proxy = fixture.server.proxy().await;
     proxy.pretend_old(true);
-    let old = connect(proxy.addr(), LONG).await;
+    let old = proxy.client(LONG).await;
     [new, (old, proxy)]
 }
 
@@ -177,7 +178,7 @@ async fn a_client_that_takes_short_answers_has_every_node() {
         create.with_parents().await.unwrap();
     }
     writer.sync(&fixture.path).await.unwrap();
-    let narrow = Client::builder(fixture.addr().to_string()).unwrap();
+    let narrow = fixture.server.builder(LONG);
     let narrow = narrow.max_reply_bytes(0).connect().await.unwrap();
     narrow.sync(&fixture.path).await.unwrap();
     let cache = CuratorCache::start(&narrow, &fixture.path).unwrap();
@@ -194,6 +195,7 @@ async fn a_client_that_takes_short_answers_has_every_node() {
 
 /// CURATOR-690: more than 65,535 children. Each is read once, and many in one request.
 #[tokio::test]
+#[ignore = "slow: 70,000 nodes"]
 async fn curator_690_a_node_may_have_many_children() {
     const CHILDREN: usize = 70_000;
     let fixture = fixture("many").await;

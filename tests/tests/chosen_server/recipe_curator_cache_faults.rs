@@ -3,8 +3,9 @@
 use testkit::cancel::{dropped, every_way};
 use testkit::proxy::Proxy;
 use testkit::wait::{PATIENCE, eventually, soon};
+use tests::backend::Connect as _;
 use tests::cached::{Reader, nodes, truth};
-use tests::recipe_fixture::{LONG, RecipeFixture, connect, until_state};
+use tests::recipe_fixture::{LONG, RecipeFixture, until_state};
 use zk_client::Client;
 use zk_recipes::{CacheState, CuratorCache};
 
@@ -13,9 +14,9 @@ async fn fixture(test: &str) -> RecipeFixture {
 }
 
 async fn client(fixture: &RecipeFixture, is_old: bool) -> (Client, Proxy) {
-    let proxy = Proxy::start(fixture.addr()).await.unwrap();
+    let proxy = fixture.server.proxy().await;
     proxy.pretend_old(is_old);
-    (connect(proxy.addr(), LONG).await, proxy)
+    (proxy.client(LONG).await, proxy)
 }
 
 /// CURATOR-391, and what a version and a number of children do not show: a node that was deleted and made again looks as before.
@@ -111,9 +112,7 @@ async fn curator_328_it_may_start_without_a_connection() {
 /// Any number of writers, connections and sessions that come and go: a reader who applies what he is told has what the server has.
 #[tokio::test]
 async fn fs_r16_it_is_equal_to_the_server_after_any_weather() {
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a seed"));
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
     let writer = fixture.client().await;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use testkit::proxy::Proxy;
 use testkit::wait::{PATIENCE, eventually, soon};
-use tests::recipe_fixture::{LONG, RecipeFixture, connect, stat_now, until_state};
+use tests::backend::Connect as _;
+use tests::recipe_fixture::{LONG, RecipeFixture, stat_now, until_state};
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 use zk_recipes::{
     DownInstancePolicy, ErrorKind, RandomStrategy, ServiceChange, ServiceChanges, ServiceDiscovery,
@@ -146,9 +146,9 @@ async fn of_two_processes_with_one_id_the_later_one_is_registered() {
     let fixture = fixture("one-id").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
     for is_old_server in [false, true] {
-        let proxy = Proxy::start(fixture.addr()).await.unwrap();
+        let proxy = fixture.server.proxy().await;
         proxy.pretend_old(is_old_server);
-        let observer = connect(proxy.addr(), LONG).await;
+        let observer = proxy.client(LONG).await;
         let web = discovery(&fixture, &observer).cache("web").unwrap();
         one_after_the_other(&fixture, &early, &late, web.changes()).await;
     }

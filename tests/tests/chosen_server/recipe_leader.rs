@@ -189,8 +189,11 @@ async fn curator_504_a_flapping_connection_neither_ends_a_term_nor_a_place() {
     let mut changes = leader.state_changes();
     until(&mut changes, LeaderState::is_leading).await;
     for _ in 0..20 {
+        // Otherwise the client can reconnect before the latch has seen the disconnect.
+        proxy.refuse(true);
         proxy.cut();
         until(&mut changes, |state| state == LeaderState::Suspended(token)).await;
+        proxy.refuse(false);
         until(&mut changes, |state| state == LeaderState::Leading(token)).await;
     }
     let mut after = fixture.children(&watcher).await;

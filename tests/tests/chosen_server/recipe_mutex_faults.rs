@@ -1,11 +1,13 @@
 //! `InterProcessMutex` with faults in the network: lost replies, connections that end or fall silent, sessions that end.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use testkit::proxy::{Direction, Reach};
 use testkit::wait::{PATIENCE, eventually, soon};
+use tests::backend::Connect as _;
 use tests::recipe_fixture::{LONG, RecipeFixture, SHORT, paths, stat_now, until_state};
-use zk_client::{Client, ExpiryPolicy, SessionState};
+use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, Loss};
 
@@ -226,10 +228,9 @@ async fn an_owner_re_enters_what_is_in_doubt_and_not_what_is_lost() {
 #[tokio::test]
 async fn a_server_that_takes_no_writes_does_not_end_the_doubt() {
     let fixture = RecipeFixture::new("read-only").await;
-    let proxy = testkit::proxy::Proxy::start(fixture.addr()).await.unwrap();
-    let client = Client::builder(proxy.addr().to_string())
-        .unwrap()
-        .session_timeout(LONG)
+    let proxy = fixture.server.proxy().await;
+    let client = proxy
+        .builder(LONG)
         .allow_read_only(true)
         .connect()
         .await
@@ -371,9 +372,9 @@ async fn a_waiter_may_fail_with_its_session() {
 async fn a_client_that_ends_with_its_session_ends_its_waits() {
     let fixture = RecipeFixture::new("end-with-session").await;
     let holder = fixture.client().await;
-    let client = Client::builder(fixture.addr().to_string())
-        .unwrap()
-        .session_timeout(LONG)
+    let client = fixture
+        .server
+        .builder(LONG)
         .on_expiry(ExpiryPolicy::End)
         .connect()
         .await

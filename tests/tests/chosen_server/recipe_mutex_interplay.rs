@@ -80,9 +80,9 @@ async fn in_a_namespace_paths_are_the_namespaces_and_nodes_are_below_it() {
 /// The chroot of the connect string is the administrator's: it is not made, and its absence is told.
 #[tokio::test]
 async fn a_chroot_that_is_missing_is_told() {
-    let fixture = RecipeFixture::new("chroot").await;
+    let fixture = RecipeFixture::real("chroot").await;
     let admin = fixture.client().await;
-    let client = Client::connect(format!("{}{}", fixture.addr(), fixture.path))
+    let client = Client::connect(format!("{}{}", fixture.server.addr(), fixture.path))
         .await
         .unwrap();
     let mutex = InterProcessMutex::new(&client, "/a").unwrap();
@@ -188,14 +188,14 @@ async fn work_that_panics_leaves_the_guard_to_its_owner() {
 /// A `main` that returns while a task computes: the runtime drops all tasks but that one, which does not know.
 #[tokio::test]
 async fn a_runtime_that_ends_gives_no_lock_away_under_work_that_does_not_await() {
-    let fixture = RecipeFixture::new("computing").await;
+    let fixture = RecipeFixture::real("computing").await;
     let other = fixture.mutex(&fixture.client().await);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .unwrap();
-    let (addr, path) = (fixture.addr(), fixture.path.clone());
+    let (addr, path) = (fixture.server.addr(), fixture.path.clone());
     let (begun, working) = tokio::sync::oneshot::channel();
     let (finish, finished) = std::sync::mpsc::channel::<()>();
     runtime.spawn(async move {
@@ -227,7 +227,7 @@ async fn a_runtime_that_ends_gives_no_lock_away_under_work_that_does_not_await()
 /// A runtime that is shut down under guards and waiters: nobody panics, the guards are lost, nothing stays.
 #[tokio::test]
 async fn a_runtime_shut_down_under_guards_and_waiters() {
-    let fixture = RecipeFixture::new("shutdown").await;
+    let fixture = RecipeFixture::real("shutdown").await;
     let watcher = fixture.client().await;
     let outside = fixture.client().await;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -236,7 +236,7 @@ async fn a_runtime_shut_down_under_guards_and_waiters() {
         .build()
         .unwrap();
     // All of it on the other runtime: the client, a guard kept in a task, a waiter; and a guard that is taken out.
-    let addr = fixture.addr();
+    let addr = fixture.server.addr();
     let path = fixture.path.clone();
     let inner = runtime.spawn(async move {
         let client = tests::recipe_fixture::connect(addr, SHORT).await;

@@ -7,8 +7,8 @@ use testkit::cancel::{Drop, dropped, every_way};
 use testkit::options::Options;
 use testkit::proxy::Reach;
 use testkit::wait::{PATIENCE, eventually, soon};
-use tests::recipe_fixture::{LONG, RecipeFixture, SHORT, connect, stat_now, until_state};
-use tests::target::Target;
+use tests::backend::Backend;
+use tests::recipe_fixture::{LONG, RecipeFixture, SHORT, stat_now, until_state};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
 use zk_recipes::{ErrorKind, PersistentNode, PersistentTtlNode, PresenceState};
 
@@ -362,8 +362,8 @@ async fn nodes_of_no_session_stay_through_lost_connections_and_sessions() {
 #[tokio::test]
 async fn a_server_without_times_to_live_is_told() {
     let options = Options::default().set("extendedTypesEnabled", false);
-    let server = Target::launch(options).await.unwrap();
-    let client = connect(server.addr(), LONG).await;
+    let server = Backend::start(options).await;
+    let client = server.client(LONG).await;
     let hour = Duration::from_secs(3_600);
     let node = PersistentTtlNode::start(&client, "/a", "", hour).unwrap();
     let error = soon(node.present()).await.unwrap_err();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{PATIENCE, eventually, soon};
-use tests::recipe_fixture::{LONG, RecipeFixture, connect, stat_now, until_state};
-use tests::target::Target;
+use tests::backend::{Backend, Connect as _};
+use tests::recipe_fixture::{LONG, RecipeFixture, stat_now, until_state};
 use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, PersistentNode, PersistentTtlNode, PresenceState};
 
@@ -61,11 +61,11 @@ async fn curator_545_a_node_with_a_time_to_live_ends_whenever_its_process_does()
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
-    let server = Target::launch(options).await.unwrap();
-    let watcher = connect(server.addr(), LONG).await;
+    let server = Backend::start(options).await;
+    let watcher = server.client(LONG).await;
     for sent in 0..6 {
-        let proxy = Proxy::start(server.addr()).await.unwrap();
-        let client = connect(proxy.addr(), LONG).await;
+        let proxy = server.proxy().await;
+        let client = proxy.client(LONG).await;
         proxy.delay(Direction::ToClient, SLOW);
         let before = requests(&proxy);
         let path = format!("/services/{sent}");

@@ -106,9 +106,7 @@ async fn fs_r17_a_lost_connection_and_a_new_session_are_gaps() {
 /// Whoever reads at the start and after each gap, and applies events in between, ends with what the server has.
 #[tokio::test]
 async fn fs_r17_nothing_is_missed_in_any_weather() {
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a seed"));
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
     let writer = fixture.client().await;

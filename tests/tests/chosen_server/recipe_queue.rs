@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use testkit::proxy::Proxy;
 use testkit::wait::{PATIENCE, eventually, settled, soon};
+use tests::backend::Connect as _;
 use tests::recipe_fixture::{LONG, RecipeFixture};
 use tests::work::text;
 use tokio::task::JoinSet;
@@ -278,7 +278,13 @@ async fn curator_56_an_item_that_is_put_back_stays_what_it_is() {
     assert_eq!(again(plain.consume(), 20).await.0, "queue-");
     let named = DistributedIdQueue::new(&client, path("id")).unwrap();
     soon(named.put("x", "7").send()).await.unwrap();
-    assert_eq!(again(named.consume(), 1000).await.1.as_deref(), Some("7"));
+    assert_eq!(
+        again(named.consume(), testkit::scaled(20, 1000))
+            .await
+            .1
+            .as_deref(),
+        Some("7")
+    );
     let urgent = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
     soon(urgent.put("x", -7).send()).await.unwrap();
     assert_eq!(again(urgent.consume(), 20).await.2, Some(-7));
@@ -582,8 +588,8 @@ async fn items_are_removed_by_their_id() {
 async fn a_consumer_that_is_not_asked_is_quiet() {
     let fixture = fixture("quiet").await;
     let client = fixture.client().await;
-    let proxy = Proxy::start(fixture.addr()).await.unwrap();
-    let ours = tests::recipe_fixture::connect(proxy.addr(), LONG).await;
+    let proxy = fixture.server.proxy().await;
+    let ours = proxy.client(LONG).await;
     let queue = DistributedQueue::new(&ours, &fixture.path).unwrap();
     let items: Vec<_> = (0..300).map(|number| number.to_string()).collect();
     soon(queue.put_all(&items).send()).await.unwrap();
@@ -612,17 +618,17 @@ async fn a_consumer_that_is_not_asked_is_quiet() {
 /// Several clients, and two consumers of one client: each item goes to one of them, and is acknowledged once.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_consumers_share_a_queue() {
-    const ITEMS: usize = 1_500;
+    let items: usize = testkit::scaled(300, 1_500);
     let fixture = fixture("many").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    for number in 0..ITEMS {
+    for number in 0..items {
         soon(queue.put(number.to_string()).in_background())
             .await
             .unwrap();
     }
     soon(queue.flush()).await.unwrap();
-    assert_eq!(queue.len().await.unwrap() as usize, ITEMS);
+    assert_eq!(queue.len().await.unwrap() as usize, items);
     let (done, mut taken) = tokio::sync::mpsc::unbounded_channel();
     let mut consumers = JoinSet::new();
     for of_one_client in [1, 1, 2] {
@@ -642,7 +648,7 @@ async fn many_consumers_share_a_queue() {
         }
     }
     let mut seen = BTreeSet::new();
-    while seen.len() < ITEMS {
+    while seen.len() < items {
         let item = soon(taken.recv()).await.unwrap();
         assert!(seen.insert(item.clone()), "{item} was delivered twice");
     }

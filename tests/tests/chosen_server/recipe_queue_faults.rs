@@ -335,15 +335,14 @@ async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
 /// R14: connections are cut, replies are lost and sessions end, while several clients work on one queue, each with two consumers.
 #[tokio::test]
 async fn fs_r14_each_item_is_done_once_in_any_weather() {
-    const ITEMS: usize = 600;
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
     let witness = fixture.client().await;
     let queue = DistributedQueue::new(&witness, &fixture.path).unwrap();
-    let items: BTreeSet<_> = (0..ITEMS).map(|number| number.to_string()).collect();
+    let items: BTreeSet<_> = (0..testkit::scaled(150, 600))
+        .map(|number| number.to_string())
+        .collect();
     soon(queue.put_all(&items).send()).await.unwrap();
     let book = SharedBook::default();
     let (mut workers, mut networks) = (JoinSet::new(), Vec::new());

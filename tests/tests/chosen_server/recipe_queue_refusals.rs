@@ -7,7 +7,7 @@ use testkit::proxy::Reach;
 use testkit::wait::{PATIENCE, eventually, soon};
 use tests::recipe_fixture::LONG;
 use tests::work::text;
-use zk_client::{Acl, Client, ErrorCode, Id, OpCode, Perms};
+use zk_client::{Acl, ErrorCode, Id, OpCode, Perms};
 use zk_recipes::{
     DistributedIdQueue, DistributedQueue, ErrorKind, QueueConsumer, QueueSharder,
     SimpleDistributedQueue,
@@ -20,7 +20,7 @@ use super::recipe_queue::{drain, fixture, names, next, next_error};
 async fn fs_r15_a_list_that_is_too_long_is_told() {
     let fixture = fixture("long-list").await;
     let client = fixture.client().await;
-    let narrow = Client::builder(fixture.addr().to_string()).unwrap();
+    let narrow = fixture.server.builder(LONG);
     let narrow = narrow.max_request_bytes(4_096).max_reply_bytes(0);
     let narrow = narrow.connect().await.unwrap();
     let queue = DistributedQueue::new(&narrow, &fixture.path).unwrap();

@@ -345,9 +345,7 @@ async fn random_schedules_never_let_a_writer_in_beside_others() {
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;
     let watcher = fixture.client().await;
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let inside = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for number in 0..8u64 {

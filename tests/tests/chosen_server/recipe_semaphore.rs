@@ -325,9 +325,7 @@ async fn random_schedules_never_give_more_leases_than_there_are() {
     const LEASES: usize = 3;
     let fixture = fixture("random").await;
     let watcher = fixture.client().await;
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
+    let seed = testkit::seed();
     let (taken, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = Vec::new();
     for number in 0..6u64 {

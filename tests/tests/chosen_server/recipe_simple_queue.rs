@@ -172,7 +172,8 @@ async fn a_queue_grows_by_shards_and_is_consumed_as_one() {
         let queue = soon(one.queue()).await.unwrap();
         soon(queue.put(&item).send()).await.unwrap();
         put.insert(item);
-        tokio::task::yield_now().await;
+        // The sharders check the queue sizes on a timer.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     soon(first.put("last").send()).await.unwrap();
     put.insert("last".to_owned());

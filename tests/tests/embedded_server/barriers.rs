@@ -6,19 +6,22 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::scaled;
 use testkit::wait::eventually;
+use tests::backend::Connect as _;
 use tests::simulated::Simulated;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
 use zk_recipes::{CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
 
-use super::mutex::seed;
+use super::storm::run_time;
+
 use super::storm::{ms, weather};
+use testkit::seed;
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
-const HOUR: Duration = Duration::from_secs(3_600);
 /// No step takes longer: all outages before it.
 const STEP: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
@@ -41,12 +44,12 @@ async fn take_part(
     seed: u64,
 ) {
     let started = Instant::now();
-    while started.elapsed() < HOUR {
+    while started.elapsed() < run_time() {
         let Some(mut member) = drop_after(barrier.join(), random.usize(1..40)).await else {
             continue;
         };
         let member = member.as_mut().unwrap();
-        while started.elapsed() < HOUR && random.u8(..20) > 0 {
+        while started.elapsed() < run_time() && random.u8(..20) > 0 {
             tokio::time::sleep(ms(&mut random, 3_000)).await;
             let generation = member.generation();
             let begun = |log: &mut Log| {
@@ -64,7 +67,7 @@ async fn take_part(
                     // The others may have ended their hour.
                     let waited = tokio::time::timeout(STEP, member.wait()).await;
                     assert!(
-                        waited.is_ok() || started.elapsed() > HOUR,
+                        waited.is_ok() || started.elapsed() > run_time(),
                         "it hangs; seed {seed}"
                     );
                     waited.ok().transpose()
@@ -100,7 +103,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
     let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
     // One of them is a spare.
     for number in 0..=u64::from(MEMBERS) {
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(1));
         let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
@@ -114,7 +117,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
         weathers.push((wire.clone(), tokio::spawn(weather(wire, random(1)))));
     }
     // Whoever is alone at the end joins, or waits, in vain.
-    let ended = tokio::time::timeout(HOUR + 2 * STEP, async {
+    let ended = tokio::time::timeout(run_time() + 2 * STEP, async {
         while let Some(done) = members.join_next().await {
             done.unwrap();
         }
@@ -130,7 +133,11 @@ async fn an_hour_of_generations(break_on_loss: bool) {
     }
     let log = std::mem::take(&mut *log.lock().unwrap());
     println!("{} passed, {} broken", log.passed.len(), log.broken.len());
-    assert!(log.passed.len() > 50, "{}; seed {seed}", log.passed.len());
+    assert!(
+        log.passed.len() > scaled(5, 50),
+        "{}; seed {seed}",
+        log.passed.len()
+    );
     assert!(log.passed.is_disjoint(&log.broken), "seed {seed}");
     assert_eq!(log.broken.is_empty(), !break_on_loss, "seed {seed}");
     until_empty(&server, &format!("{PATH}/members")).await;
@@ -138,7 +145,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
 
 /// Nobody is there any more, and no watch.
 async fn until_empty(server: &Simulated, path: &str) {
-    let watcher: Client = server.wire().client(TIMEOUT).await;
+    let watcher: Client = server.proxy().client(TIMEOUT).await;
     eventually("nothing is left", STEP, async || {
         let names = match watcher.get_children(path).await {
             Ok(children) => children.names,
@@ -168,7 +175,7 @@ async fn an_hour_of_entering_and_leaving() {
     let entered = Arc::new(Mutex::new(0));
     let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
     for number in 0..=u64::from(MEMBERS) {
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(1));
         let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
@@ -178,7 +185,7 @@ async fn an_hour_of_entering_and_leaving() {
         weathers.push((wire.clone(), tokio::spawn(weather(wire, random.fork()))));
         members.spawn(async move {
             let started = Instant::now();
-            while started.elapsed() < HOUR {
+            while started.elapsed() < run_time() {
                 let step = async {
                     let inside = match random.u8(..4) {
                         0 => barrier.enter_timeout(ms(&mut random, 5_000)).await?,
@@ -202,7 +209,7 @@ async fn an_hour_of_entering_and_leaving() {
                 match done {
                     Ok(done) => done.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}")),
                     // The others may have ended their hour.
-                    Err(_) => assert!(started.elapsed() > HOUR, "a step hangs; seed {seed}"),
+                    Err(_) => assert!(started.elapsed() > run_time(), "a step hangs; seed {seed}"),
                 }
             }
         });
@@ -218,6 +225,6 @@ async fn an_hour_of_entering_and_leaving() {
     }
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");
-    assert!(entered > 100, "{entered}; seed {seed}");
+    assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
     until_empty(&server, PATH).await;
 }

@@ -6,14 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::scaled;
 use testkit::wait::eventually;
+use tests::backend::Connect as _;
 use tests::simulated::Simulated;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode};
 use zk_recipes::{Error, ErrorKind, Guard, LeaderLatch, LeaderObserver, Loss};
 
-use super::storm::{AtWork, HOUR, Log, PATH, STEP, TIMEOUT, ms, weather};
+use super::storm::{AtWork, Log, PATH, STEP, TIMEOUT, ms, run_time, weather};
 
 const LATCHES: u64 = 5;
 
@@ -48,7 +50,7 @@ fn check(done: Result<(), Error>, seed: u64) {
 impl Candidate {
     async fn run(mut self) {
         let started = Instant::now();
-        while started.elapsed() < HOUR {
+        while started.elapsed() < run_time() {
             let builder = LeaderLatch::builder(&self.client, PATH).id(&self.id);
             let latch = builder.start().unwrap();
             for _ in 0..self.random.usize(1..6) {
@@ -97,12 +99,12 @@ impl Candidate {
 
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_leader_latches_and_hand_overs() {
-    let seed = super::mutex::seed();
+    let seed = testkit::seed();
     let server = Simulated::start(Duration::from_millis(100));
     let (log, handed_over) = (Arc::new(Mutex::new(Log::new(1))), Arc::default());
     let (mut wires, mut candidates) = (Vec::new(), JoinSet::new());
     for number in 0..LATCHES {
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(1));
         let random = |salt| fastrand::Rng::with_seed(seed ^ (number << 8) ^ salt);
         let candidate = Candidate {
@@ -117,7 +119,7 @@ async fn an_hour_of_leader_latches_and_hand_overs() {
         let weather = tokio::spawn(weather(wire.clone(), random(1)));
         wires.push((wire, weather));
     }
-    let operator = server.wire().client(TIMEOUT).await;
+    let operator = server.proxy().client(TIMEOUT).await;
     let observer = LeaderObserver::new(&operator, PATH).unwrap();
     let appoints = tokio::spawn(async move {
         let mut random = fastrand::Rng::with_seed(seed);
@@ -140,7 +142,7 @@ async fn an_hour_of_leader_latches_and_hand_overs() {
     }
     let handed_over = *handed_over.lock().unwrap();
     println!("{:?}, {handed_over} handed over", log.lock().unwrap());
-    assert!(handed_over > 10, "{handed_over}; seed {seed}");
+    assert!(handed_over > scaled(1, 10), "{handed_over}; seed {seed}");
     let left = || async {
         let children = operator.get_children(PATH).await;
         children.map_or(0, |children| children.names.len())

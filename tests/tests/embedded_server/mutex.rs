@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use testkit::cancel::drop_after;
+use testkit::seed;
 use testkit::wait::{PATIENCE, eventually, soon};
 use tests::recipe_fixture::{LONG, SHORT, connect, until_state};
 use zk_client::{Client, SessionState};
@@ -33,16 +34,16 @@ async fn client(server: &ZkServer, timeout: Duration) -> Client {
     connect(server.addr().unwrap(), timeout).await
 }
 
-fn mutex(client: &Client) -> InterProcessMutex {
-    InterProcessMutex::new(client, PATH).unwrap()
+/// Connects in memory, which a test on the paused clock must.
+async fn paused_client(server: &ZkServer, timeout: Duration) -> Client {
+    let builder = Client::builder(server.connect_string()).unwrap();
+    let builder = builder.session_timeout(timeout);
+    let connected = builder.connector(server.connector()).connect().await;
+    connected.unwrap()
 }
 
-/// What a random test begins with; printed, and taken from the environment to replay it.
-pub(super) fn seed() -> u64 {
-    let seed = std::env::var("ZK_TEST_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("ZK_TEST_SEED={seed}");
-    seed
+fn mutex(client: &Client) -> InterProcessMutex {
+    InterProcessMutex::new(client, PATH).unwrap()
 }
 
 async fn children(client: &Client) -> usize {
@@ -61,11 +62,11 @@ async fn until_clean(client: &Client) {
 }
 
 /// C2, R3: the create was done, its reply was swallowed and the connection stays silent.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
     let server = server().await;
-    let watcher = client(&server, LONG).await;
-    let client = client(&server, SHORT).await;
+    let watcher = paused_client(&server, LONG).await;
+    let client = paused_client(&server, SHORT).await;
     soon(mutex(&client).acquire())
         .await
         .unwrap()
@@ -144,10 +145,10 @@ fn stop_this_thread(pause: Duration) {
 }
 
 /// The server falls silent: doubt first, then loss by the client's own clock; the server ends nothing while it is frozen.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_frozen_server_is_doubt_and_then_a_loss() {
     let server = server().await;
-    let holder = client(&server, SHORT).await;
+    let holder = paused_client(&server, SHORT).await;
     let guard = soon(mutex(&holder).acquire()).await.unwrap();
     let mut states = guard.state_changes();
     server.freeze();

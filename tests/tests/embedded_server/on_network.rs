@@ -66,9 +66,8 @@ async fn fs_m9_strangers_at_the_ports_for_members_disturb_nobody() {
 /// The others begin with nothing. Only one of them is told that this is right: so they cannot lead without the data, however late that comes.
 #[tokio::test]
 async fn a_server_that_ran_alone_grows_into_an_ensemble() {
-    let mut ensemble = Mixed::prepare(None, 3, 0);
+    let mut ensemble = Mixed::prepare("", None, 3, 0);
     let data = ensemble.data(0);
-    std::fs::create_dir_all(&data).unwrap();
     let alone = format!("dataDir={}\nclientPort=0\n", data.display());
     let alone = ZkServerBuilder::from_config(zoo_cfg::parse(&alone).config.unwrap());
     let alone: ZkServer = alone.start().await.unwrap();
@@ -76,7 +75,6 @@ async fn a_server_that_ran_alone_grows_into_an_ensemble() {
     client.create("/a", "old").await.unwrap();
     client.close().await.unwrap();
     alone.stop().await;
-    std::fs::create_dir_all(ensemble.data(1)).unwrap();
     std::fs::write(ensemble.data(1).join("initialize"), "").unwrap();
     for member in [1, 2] {
         ensemble.run(member, Kind::Process).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tests::backend::Connect as _;
 use tests::recipe_fixture::until_state;
 use tests::simulated::Simulated;
 use tokio::time::{Instant, sleep, timeout};
@@ -111,7 +112,7 @@ async fn without_a_way_inside_the_process_the_error_says_what_to_do() {
 #[tokio::test(start_paused = true)]
 async fn a_member_of_a_double_barrier_waits_for_a_server_that_takes_writes() {
     let server = Simulated::start(Duration::from_millis(100));
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     let cut_off = async || {
@@ -135,4 +136,20 @@ async fn a_member_of_a_double_barrier_waits_for_a_server_that_takes_writes() {
     left.unwrap();
     let children = client.get_children("/gate").await.unwrap();
     assert_eq!(children.names, [""; 0]);
+}
+
+/// The client's watchdog thread once compared the system clock with deadlines on the paused clock.
+#[tokio::test(start_paused = true)]
+async fn real_time_does_not_expire_a_session_on_a_paused_clock() {
+    let session_timeout = Duration::from_millis(50);
+    let server = Simulated::start(Duration::from_millis(10));
+    let builder = server.proxy().builder(session_timeout);
+    let client = builder.connect_patience(Duration::from_secs(1)).connect();
+    let client = client.await.unwrap();
+    let state = client.state();
+    // Several of the watchdog's periods, which are an eighth of the connection timeout.
+    #[expect(clippy::disallowed_methods, reason = "real time passing is the fault")]
+    std::thread::sleep(Duration::from_millis(400));
+    assert_eq!(client.state(), state);
+    client.create("/a", "").await.unwrap();
 }

@@ -5,16 +5,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::proxy::Proxy;
+use testkit::scaled;
 use testkit::wait::eventually;
-use tests::simulated::{Simulated, Wire};
+use tests::backend::Connect as _;
+use tests::simulated::Simulated;
 use tests::work::{SharedBook, work};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{DistributedQueue, ErrorKind};
 
-use super::mutex::seed;
-use super::storm::{HOUR, STEP, TIMEOUT, ms, weather};
+use super::storm::{STEP, TIMEOUT, ms, run_time, weather};
+use testkit::seed;
 
 const PATH: &str = "/queues/a";
 const CLIENTS: u64 = 3;
@@ -34,7 +37,7 @@ async fn produce(queue: DistributedQueue, number: u64, mut random: fastrand::Rng
     let mut puts = Puts::default();
     for item in 0.. {
         tokio::time::sleep(ms(&mut random, 8_000)).await;
-        if started.elapsed() > HOUR {
+        if started.elapsed() > run_time() {
             break;
         }
         let item = format!("{number}-{item}");
@@ -69,7 +72,7 @@ async fn an_hour_of_work() {
     let (mut weathers, mut workers, mut producers) = (Vec::new(), JoinSet::new(), JoinSet::new());
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(1));
         let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
@@ -85,7 +88,7 @@ async fn an_hour_of_work() {
         producers.spawn(produce(queue, number, random.fork()));
     }
     let (mut sure, mut unsure) = (BTreeSet::new(), BTreeSet::new());
-    let ended = tokio::time::timeout(HOUR + 2 * STEP, async {
+    let ended = tokio::time::timeout(run_time() + 2 * STEP, async {
         while let Some(puts) = producers.join_next().await {
             let puts = puts.unwrap();
             sure.extend(puts.sure);
@@ -102,7 +105,7 @@ async fn an_hour_of_work() {
         wire.latency(Duration::from_millis(1));
         wire.cut();
     }
-    let watcher = server.wire().client(TIMEOUT).await;
+    let watcher = server.proxy().client(TIMEOUT).await;
     let children = async |path: &str| match watcher.get_children(path).await {
         Ok(children) => children.names.len(),
         Err(error) if error.is_no_node() => 0,
@@ -136,7 +139,11 @@ async fn an_hour_of_work() {
             sure.len(),
             book.unsure.len()
         );
-        assert!(book.done.len() > 500, "{}; seed {seed}", book.done.len());
+        assert!(
+            book.done.len() > scaled(50, 500),
+            "{}; seed {seed}",
+            book.done.len()
+        );
         let lost: Vec<_> = sure.iter().filter(|item| !book.was_done(item)).collect();
         assert!(lost.is_empty(), "{lost:?} are lost; seed {seed}");
         assert!(
@@ -153,16 +160,16 @@ async fn an_hour_of_work() {
 }
 
 /// A server, and a client that takes one without writes where there is no other.
-async fn simulated() -> (Simulated, Wire, Client) {
+async fn simulated() -> (Simulated, Proxy, Client) {
     let server = Simulated::start(Duration::from_millis(100));
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     (server, wire, client)
 }
 
 /// The client has found a server that takes no writes. The next one takes them.
-fn leave_read_only(wire: &Wire, client: &Client) {
+fn leave_read_only(wire: &Proxy, client: &Client) {
     assert!(matches!(
         client.state(),
         SessionState::Connected {
@@ -194,7 +201,7 @@ async fn an_item_is_given_back_after_a_server_that_takes_no_writes() {
     tokio::time::sleep(TIMEOUT / 3).await;
     leave_read_only(&wire, &client);
 
-    let watcher = server.wire().client(TIMEOUT).await;
+    let watcher = server.proxy().client(TIMEOUT).await;
     eventually("the claim is gone", STEP, async || {
         let claims = watcher.get_children(format!("{PATH}-locks")).await;
         let is_claim = |name: &String| name.starts_with("queue-");
@@ -208,7 +215,7 @@ async fn an_item_is_given_back_after_a_server_that_takes_no_writes() {
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
     let (server, wire, client) = simulated().await;
-    let producer = server.wire().client(TIMEOUT).await;
+    let producer = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&producer, PATH).unwrap();
     // The next item is one event.
     queue.put("0").await.unwrap();
@@ -220,7 +227,7 @@ async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
     let session = client.session_id();
 
     // It hears of the item, and nothing else.
-    wire.cut_after(1);
+    wire.cut_after_frames(1);
     wire.pretend_read_only(true);
     queue.put("1").await.unwrap();
     let waits = tokio::time::timeout(TIMEOUT / 3, &mut next).await;
@@ -245,7 +252,7 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
     for consumes in [false, true] {
         let server = Simulated::start(Duration::from_millis(100));
         let before = tasks();
-        let wire = server.wire();
+        let wire = server.proxy();
         let client = wire.client(TIMEOUT).await;
         let queue = DistributedQueue::new(&client, PATH).unwrap();
         queue.put_all(["1", "2", "3"]).await.unwrap();
@@ -262,9 +269,9 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
         } else {
             tokio::time::sleep(TIMEOUT * 2).await;
         }
-        drop((consumer, held, queue, client));
+        drop((consumer, held, queue, client, wire));
         tokio::time::sleep(TIMEOUT * 2).await;
         left.push(tasks() - before);
     }
-    assert_eq!(left[0], left[1], "tasks without and with a consumer");
+    assert_eq!(left, [0, 0], "tasks without and with a consumer");
 }

@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use tests::backend::Connect as _;
 use tests::recipe_fixture::until_state;
 use tests::simulated::Simulated;
 use zk_client::{Acl, Client, CreateMode, Error, Id, Perms, SessionState};
@@ -181,7 +182,7 @@ async fn what_the_servers_configuration_refuses() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_cut_off_from_its_ensemble() {
     let server = Simulated::start(Duration::from_millis(100));
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.client(Duration::from_secs(10)).await;
     wire.pretend_read_only(true);
     wire.cut();

@@ -7,9 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::proxy::Proxy;
+use testkit::scaled;
 use testkit::wait::eventually;
+use tests::backend::Connect as _;
 use tests::recipe::{Guarded, nodes};
-use tests::simulated::{Simulated, Wire};
+use tests::simulated::Simulated;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -20,7 +23,6 @@ use zk_recipes::{
 
 pub(super) const PATH: &str = "/locks/a";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(9);
-pub(super) const HOUR: Duration = Duration::from_secs(3_600);
 /// No step takes longer: the others' turns and outages before it.
 pub(super) const STEP: Duration = Duration::from_secs(900);
 
@@ -85,11 +87,16 @@ impl Drop for AtWork {
     }
 }
 
+/// Returns the simulated duration of a run: an hour in CI, and a tenth of that otherwise.
+pub(super) fn run_time() -> Duration {
+    Duration::from_secs(scaled(360, 3_600))
+}
+
 pub(super) fn ms(random: &mut fastrand::Rng, most: u64) -> Duration {
     Duration::from_millis(random.u64(..most))
 }
 
-pub(super) async fn weather(wire: Wire, mut random: fastrand::Rng) {
+pub(super) async fn weather(wire: Proxy, mut random: fastrand::Rng) {
     loop {
         tokio::time::sleep(ms(&mut random, 30_000)).await;
         match random.u8(..6) {
@@ -177,7 +184,7 @@ struct Contender<R> {
 impl<R: Guarded> Contender<R> {
     async fn run(mut self) {
         let (started, seed) = (Instant::now(), self.seed);
-        while started.elapsed() < HOUR {
+        while started.elapsed() < run_time() {
             let done = tokio::time::timeout(STEP, self.step()).await;
             match done.unwrap_or_else(|_| panic!("{}: a step hangs; seed {seed}", R::NAME)) {
                 Ok(()) => {}
@@ -236,7 +243,7 @@ impl<R: Guarded> Contender<R> {
 
 /// The hour, for contenders of one kind; with `Other`, every second one is of that.
 async fn an_hour_of<R: Guarded, Other: Guarded>(room: u32, share: u32, share_of_other: u32) {
-    let seed = super::mutex::seed();
+    let seed = testkit::seed();
     let server = Simulated::start(Duration::from_millis(100));
     let log = Arc::new(Mutex::new(Log::new(room)));
     let (mut weathers, mut contenders) = (Vec::new(), JoinSet::new());
@@ -248,7 +255,7 @@ async fn an_hour_of<R: Guarded, Other: Guarded>(room: u32, share: u32, share_of_
     };
     let before = tasks();
     for number in 0..4 {
-        let wire = server.wire();
+        let wire = server.proxy();
         // What arrives takes time, as everywhere.
         wire.latency(Duration::from_millis(1));
         let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
@@ -282,7 +289,7 @@ async fn an_hour_of<R: Guarded, Other: Guarded>(room: u32, share: u32, share_of_
         weathers.push(tokio::spawn(weather(wire.clone(), random(1))));
         wires.push(wire);
     }
-    let asks = server.wire().client(TIMEOUT).await;
+    let asks = server.proxy().client(TIMEOUT).await;
     let asks = tokio::spawn(ask_to_let_go::<R>(asks, fastrand::Rng::with_seed(seed)));
     while let Some(done) = contenders.join_next().await {
         done.unwrap();
@@ -298,10 +305,13 @@ async fn an_hour_of<R: Guarded, Other: Guarded>(room: u32, share: u32, share_of_
     {
         let log = log.lock().unwrap();
         println!("{log:?}");
-        assert!(log.shifts > 100 && log.stopped > 0, "{log:?}; seed {seed}");
+        assert!(
+            log.shifts > scaled(10, 100) && log.stopped > 0,
+            "{log:?}; seed {seed}"
+        );
         assert_eq!(log.together > 0, room > 1, "{log:?}; seed {seed}");
     }
-    let watcher = server.wire().client(TIMEOUT).await;
+    let watcher = server.proxy().client(TIMEOUT).await;
     eventually("nothing is left", STEP, async || {
         let nodes = nodes::<R>(&watcher, PATH).await;
         (nodes == 0 && server.watches() == 0).then_some(())

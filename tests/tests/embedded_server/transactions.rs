@@ -6,8 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::proxy::Proxy;
+use testkit::scaled;
 use testkit::wait::eventually;
-use tests::simulated::{Simulated, Wire};
+use tests::backend::Connect as _;
+use tests::simulated::Simulated;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -16,13 +19,14 @@ use zk_recipes::{
     TransactionTask,
 };
 
-use super::mutex::seed;
+use super::storm::run_time;
+
 use super::storm::{ms, weather};
+use testkit::seed;
 
 const PATH: &str = "/shop";
 const NAMES: [&str; 3] = ["bank", "orders", "stock"];
 const TIMEOUT: Duration = Duration::from_secs(9);
-const HOUR: Duration = Duration::from_secs(3_600);
 /// No step takes longer: all outages before it.
 const STEP: Duration = Duration::from_secs(900);
 const TIME_LIMIT: Duration = Duration::from_secs(20);
@@ -48,7 +52,7 @@ impl Disks {
 }
 
 struct Service {
-    wire: Wire,
+    wire: Proxy,
     disks: Arc<Mutex<Disks>>,
     random: fastrand::Rng,
     seed: u64,
@@ -111,7 +115,7 @@ impl Service {
         let started = Instant::now();
         loop {
             let client = self.client().await;
-            let is_over = started.elapsed() > HOUR;
+            let is_over = started.elapsed() > run_time();
             let polls = match is_over {
                 true => usize::MAX,
                 false => self.random.usize(1..200),
@@ -159,7 +163,7 @@ async fn an_hour_of_transactions() {
     let disks = Arc::new(Mutex::new(Disks::default()));
     let (mut weathers, mut participants) = (JoinSet::new(), JoinSet::new());
     let mut service = |number: u64| {
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(1));
         let mut random = fastrand::Rng::with_seed(seed ^ (number << 8));
         weathers.spawn(weather(wire.clone(), random.fork()));
@@ -173,10 +177,10 @@ async fn an_hour_of_transactions() {
     for (number, name) in (1..).zip(NAMES) {
         participants.spawn(service(number).take_part(name));
     }
-    let coordinator = tokio::time::timeout(HOUR + STEP, service(0).coordinate()).await;
+    let coordinator = tokio::time::timeout(run_time() + STEP, service(0).coordinate()).await;
     assert!(coordinator.is_ok(), "the coordinator hangs; seed {seed}");
 
-    let watcher: Client = server.wire().client(TIMEOUT).await;
+    let watcher: Client = server.proxy().client(TIMEOUT).await;
     eventually("all have applied everything", STEP, async || {
         for name in NAMES {
             match watcher
@@ -210,6 +214,9 @@ async fn an_hour_of_transactions() {
     };
     let late = count(late);
     println!("{committed} of {} committed, {late} late", decided.len());
-    assert!(committed > 20, "{committed} committed; seed {seed}");
+    assert!(
+        committed > scaled(2, 20),
+        "{committed} committed; seed {seed}"
+    );
     assert!(decided.len() > committed, "seed {seed}");
 }

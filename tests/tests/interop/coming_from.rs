@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use testkit::{gate, java, python};
+use testkit::{java, python};
 
 /// A page, as far as it names what others have.
 struct Page {
@@ -81,6 +81,7 @@ fn code(text: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Curator"]
 fn the_page_for_users_of_curator_has_all_of_its_classes_and_methods() {
     let jars = [
         "curator-client.jar",
@@ -90,9 +91,7 @@ fn the_page_for_users_of_curator_has_all_of_its_classes_and_methods() {
     ];
     let api = java::debian_jars(&jars, "libcurator-recipes-java libcurator-discovery-java")
         .and_then(|jars| java::public_api(&jars));
-    let Some(api) = gate::need("interop_curator", api) else {
-        return;
-    };
+    let api = api.unwrap();
     assert!(api.len() > 300, "{} classes: some are missing", api.len());
     let page = Page::read("from-curator.md");
     let lacks: Vec<_> = api
@@ -111,10 +110,9 @@ fn the_page_for_users_of_curator_has_all_of_its_classes_and_methods() {
 }
 
 #[test]
+#[ignore = "needs kazoo"]
 fn the_page_for_users_of_kazoo_has_all_of_its_classes_and_methods() {
-    let Some(python) = gate::need("interop_kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_api.py");
     let output = Command::new(python)
         .arg(script)

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use testkit::apache::Distribution;
 use testkit::curator::{Curator, CuratorClient, HeldNode, Recipe};
-use testkit::gate;
 use testkit::options::Options;
 use testkit::wait::{PATIENCE, eventually};
 use tests::recipe_fixture::paths;
@@ -21,16 +19,9 @@ use zk_recipes::{Guard, InterProcessMutex};
 const LOCK: &str = "/interop/lock";
 const WITNESS: &str = "/witness";
 
-/// Runs `test` on both servers, or says why not.
-pub(super) fn on_both<F: Future<Output = ()>>(
-    name: &str,
-    test: impl Fn(&'static Curator, Target) -> F,
-) {
-    // Without Apache ZooKeeper half of the test could not run.
-    let found = Distribution::debian().and_then(|_| Curator::shared());
-    let Some(curator) = gate::need(name, found) else {
-        return;
-    };
+/// Runs `test` on both servers.
+pub(super) fn on_both<F: Future<Output = ()>>(test: impl Fn(&'static Curator, Target) -> F) {
+    let curator = Curator::shared().unwrap();
     for kind in [Kind::Embedded, Kind::Apache] {
         let scratch = TempDir::new().unwrap();
         let target = Target::start_in(kind, Options::default(), scratch.path()).unwrap();
@@ -89,8 +80,9 @@ async fn until_queued(client: &Client, count: usize) {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn the_queue_is_one_queue() {
-    on_both("interop::curator", async |curator, target| {
+    on_both(async |curator, target| {
         let (ours, other) = (client(&target).await, client(&target).await);
         let first = Arc::new(curator.connect(target.addr()).await);
         let second = Arc::new(curator.connect(target.addr()).await);
@@ -137,8 +129,9 @@ fn the_queue_is_one_queue() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn curator_waits_in_vain_and_leaves_nothing() {
-    on_both("interop::curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let mutex = InterProcessMutex::new(&ours, LOCK).unwrap();
@@ -160,6 +153,7 @@ fn curator_waits_in_vain_and_leaves_nothing() {
 
 /// Nothing of ours but the server: its clients are Curator's.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn curators_recipes_exclude_each_other_on_either_server() {
     use Recipe::*;
     let pairs = [
@@ -172,7 +166,7 @@ fn curators_recipes_exclude_each_other_on_either_server() {
         (LeaderLatch, LeaderLatch),
         (LeaderSelector, LeaderSelector),
     ];
-    on_both("interop::curator", async |curator, target| {
+    on_both(async |curator, target| {
         let one = curator.connect(target.addr()).await;
         let other = curator.connect(target.addr()).await;
         for (number, (holds, waits)) in pairs.into_iter().enumerate() {

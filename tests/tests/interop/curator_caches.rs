@@ -10,8 +10,9 @@ use super::curator::{client, on_both};
 const PATH: &str = "/interop/cache";
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_cache_sees_what_curator_writes() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let cache = CuratorCache::start(&ours, PATH).unwrap();

@@ -235,9 +235,10 @@ async fn until_queued(client: &Client, path: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn the_witness_sees_who_should_not_be_there() {
     use Recipe::*;
-    on_both("interop_curator", async |_, target| {
+    on_both(async |_, target| {
         let witness = Witness(client(&target).await);
         for (first, second, together) in [
             (Mutex, Mutex, false),
@@ -259,9 +260,10 @@ fn the_witness_sees_who_should_not_be_there() {
 
 /// The queue is known, and everybody gets in when it is his turn, and not before.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn each_gets_its_turn_in_order_of_arrival() {
     const TURNS: usize = 30;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let watcher = client(&target).await;
         let witness = Witness(watcher.clone());
         for line in LINES {
@@ -319,9 +321,10 @@ fn each_gets_its_turn_in_order_of_arrival() {
 /// Everybody comes back as soon as he can, and now and then gives up before it is his turn. Our connections are cut now and then,
 /// and our sessions live on.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn nobody_holds_beside_those_whom_the_recipe_excludes() {
     const ROUNDS: usize = 12;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let proxy = Arc::new(Proxy::start(target.addr()).await.unwrap());
         for line in LINES {
             let grants = Arc::new(Mutex::new(Vec::new()));
@@ -329,9 +332,10 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
             let contenders = contenders(curator, &target, proxy.addr(), line).await;
             let cuts = tokio::spawn({
                 let proxy = Arc::clone(&proxy);
+                let mut random = fastrand::Rng::with_seed(testkit::seed());
                 async move {
                     loop {
-                        tokio::time::sleep(Duration::from_millis(fastrand::u64(100..800))).await;
+                        tokio::time::sleep(Duration::from_millis(random.u64(100..800))).await;
                         proxy.cut();
                     }
                 }
@@ -376,9 +380,10 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
 
 /// Who waits asks the one in front to let go, who hears it and does; in both directions.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn each_lets_go_when_the_other_asks() {
     use Recipe::*;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let mut theirs = curator.connect(target.addr()).await;
         for (holds, waits) in [(Mutex, Mutex), (WriteLock, ReadLock), (ReadLock, WriteLock)] {
@@ -454,11 +459,9 @@ fn fatal_place(by: &str, recipe: Recipe) -> String {
     }
 }
 
-/// Holds everything with one session, and has another one behind it; only ever run as a child, until it is killed.
-#[test]
-#[ignore = "the child process of another test"]
-fn victim() {
-    let addr = std::env::var(CHILD).expect("run by another test");
+/// The body of the child process: holds every recipe with one session and waits for each with
+/// another, until it is killed.
+fn victim(addr: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let addr = addr.parse().expect("an address");
@@ -477,14 +480,22 @@ fn victim() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
-    on_both("interop_curator", async |curator, target| {
+    if let Ok(addr) = std::env::var(CHILD) {
+        return victim(&addr);
+    }
+    on_both(async |curator, target| {
         let addr = target.addr();
         let watcher = client(&target).await;
 
         // Ours is killed, and Curator's clients wait.
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["curator_contention::victim", "--exact", "--ignored"]);
+        child.args([
+            "curator_contention::what_a_killed_process_held_or_waited_for_goes_to_the_other_side",
+            "--exact",
+            "--ignored",
+        ]);
         let killed = Talker::start("the victim", child.env(CHILD, addr.to_string())).unwrap();
         let mut waiting = Vec::new();
         for (held, wanted) in KILLED {

@@ -30,8 +30,9 @@ async fn kill_theirs(addr: SocketAddr, curator: &CuratorClient) {
 
 /// A selector whose session ends while it works gives way to the other side.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn selectors_take_over_from_one_whose_session_ended() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let addr = target.addr();
         let elects = Recipe::LeaderSelector;
         let ours = client(&target).await;

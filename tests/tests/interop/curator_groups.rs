@@ -15,8 +15,9 @@ use super::curator::{client, on_both};
 const PATH: &str = "/interop/group";
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_group_has_members_of_both() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let member = Recipe::GroupMember;
@@ -43,8 +44,9 @@ fn a_group_has_members_of_both() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn members_of_both_enter_and_leave_a_double_barrier_together() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let [one, two] = [
             curator.connect(target.addr()).await,
@@ -76,23 +78,26 @@ fn members_of_both_enter_and_leave_a_double_barrier_together() {
 /// One of ours gives up again and again until it is let in. Nobody leaves before Curator's member is inside, and nobody enters again before
 /// all have left: else that member can wait for ever, as in the next test.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn members_that_give_up_hold_up_nobody() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 3).unwrap();
+        let mut random = fastrand::Rng::with_seed(testkit::seed());
         for round in 0..15 {
             let java = curator.connect(target.addr()).await;
+            let delay = Duration::from_millis(random.u64(..15));
             let recipe = Recipe::DoubleBarrier(3);
             let hasty = async {
                 loop {
-                    let limit = Duration::from_millis(fastrand::u64(..8));
+                    let limit = Duration::from_millis(random.u64(..8));
                     if let Some(inside) = barrier.enter_timeout(limit).await.unwrap() {
                         break inside;
                     }
                 }
             };
             let later = async {
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(..15))).await;
+                tokio::time::sleep(delay).await;
                 barrier.enter().await.unwrap()
             };
             let entering = async {
@@ -119,8 +124,9 @@ fn members_that_give_up_hold_up_nobody() {
 /// A member of Curator 5.4.0 that is told of `ready` between its first look for it and its list of members, and finds too few of them then,
 /// waits for ever, whatever its limit. Ours do not have to wait for it.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn ours_leave_in_time_beside_a_member_that_does_not() {
-    on_both("interop_curator", async |_, target| {
+    on_both(async |_, target| {
         const LIMIT: Duration = Duration::from_millis(200);
         let ours = client(&target).await;
         let proxy = Proxy::start(target.addr()).await.unwrap();

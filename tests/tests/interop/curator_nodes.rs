@@ -15,9 +15,10 @@ const BRIEFLY: Duration = Duration::from_millis(200);
 
 /// Both want the same node. It is there for as long as one of them does, and they do not replace each other's for ever.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_node_that_both_keep_is_there_until_both_have_left() {
     const PATH: &str = "/interop/nodes/one";
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let (ours, watcher) = (client(&target).await, client(&target).await);
         let theirs = curator.connect(target.addr()).await;
         let kept = Recipe::PersistentNode;
@@ -67,10 +68,11 @@ fn a_node_that_both_keep_is_there_until_both_have_left() {
 
 /// Curator makes a container, and we a node with a time to live of its own; both write the same child.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_node_with_a_time_to_live_is_kept_by_either() {
     const PATH: &str = "/interop/nodes/timed";
     const TTL: u32 = 400;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let ttl = Duration::from_millis(TTL.into());
@@ -104,9 +106,10 @@ fn a_node_with_a_time_to_live_is_kept_by_either() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_barrier_that_one_sets_holds_up_the_other() {
     const PATH: &str = "/interop/barrier";
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(target.addr()).await);
         let barrier = DistributedBarrier::new(&ours, PATH).unwrap();
@@ -134,9 +137,10 @@ fn a_barrier_that_one_sets_holds_up_the_other() {
 
 /// A member of Curator whose session ends comes back by itself, with its next session.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_member_of_curator_comes_back_after_its_session() {
     const PATH: &str = "/interop/nodes/group";
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let addr = target.addr();
         let ours = client(&target).await;
         let theirs = curator.connect(addr).await;

@@ -39,8 +39,9 @@ async fn nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
 
 /// Both put the same item, and find the other's as their own: in name, in bytes, and when they take it.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_of_both_are_the_same() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let due = SystemTime::UNIX_EPOCH + Duration::from_millis(DUE);
         let plain = DistributedQueue::new(&ours, PATH).unwrap();
@@ -106,8 +107,9 @@ fn items_of_both_are_the_same() {
 
 /// Java's `putMulti` has several items in one node, each of which is acknowledged by itself. What is left of them is one that Curator reads.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn several_items_in_a_node_are_taken_one_by_one() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         theirs.put(Queue::Plain, PATH, &["x", "y", "z"]).await;
@@ -140,9 +142,10 @@ fn several_items_in_a_node_are_taken_one_by_one() {
 
 /// Both consume one queue with one lock path: each item is worked on once.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn consumers_of_both_share_a_queue() {
     const ITEMS: usize = 300;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let queue = DistributedQueue::new(&ours, PATH).unwrap();
         let [one, two] = [
@@ -196,8 +199,9 @@ fn consumers_of_both_share_a_queue() {
 
 /// Curator puts an item back whose work has failed, without its priority or time, and with its id.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_that_curator_puts_back_are_taken() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         for queue in [
             Queue::Plain,
@@ -237,8 +241,9 @@ fn items_that_curator_puts_back_are_taken() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn each_removes_the_items_of_the_other() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let queue = DistributedIdQueue::new(&ours, PATH).unwrap();
@@ -259,8 +264,9 @@ fn each_removes_the_items_of_the_other() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_simple_queue_has_items_of_both() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let queue = SimpleDistributedQueue::new(&ours, PATH).unwrap();

@@ -18,8 +18,9 @@ const PATH: &str = "/interop/recipes";
 const BRIEFLY: Duration = Duration::from_millis(200);
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn readers_and_writers_of_both_wait_for_each_other() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let lock = InterProcessReadWriteLock::new(&ours, PATH).unwrap();
         let theirs = curator.connect(target.addr()).await;
@@ -62,8 +63,9 @@ fn readers_and_writers_of_both_wait_for_each_other() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn leases_of_both_are_counted_together() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, 2).unwrap();
         let theirs = curator.connect(target.addr()).await;
@@ -94,8 +96,9 @@ fn leases_of_both_are_counted_together() {
 
 /// The number of leases is in a count, and Curator raises it while we wait.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_lease_that_curator_adds_goes_to_whoever_of_ours_waits() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let count = "/interop/count";
@@ -120,8 +123,9 @@ fn a_lease_that_curator_adds_goes_to_whoever_of_ours_waits() {
 }
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_count_is_the_same_for_both() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let count = SharedCount::new(&ours, PATH, 42).unwrap();
         assert_eq!(count.get().await.unwrap().value, 42);
@@ -141,8 +145,9 @@ async fn until_position(latch: &LeaderLatch, position: usize) {
 
 /// Through a killed session, a deleted node and a close, there is one leader, and both sides know who.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn latches_of_both_elect_one_leader() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let (ours, watcher) = (client(&target).await, client(&target).await);
         let theirs = Arc::new(curator.connect(target.addr()).await);
         let elects = Recipe::LeaderLatch;
@@ -207,8 +212,9 @@ fn latches_of_both_elect_one_leader() {
 
 /// Curator's latch keeps its place ahead of the one that is named, is not disturbed behind it, and leads when it is named itself.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn a_leadership_is_handed_over_around_curators_latch() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let mut latches = Vec::new();
         for (place, id) in ["first", "second", "third"].into_iter().enumerate() {
             let latch = LeaderLatch::builder(&client(&target).await, PATH).id(id);
@@ -257,8 +263,9 @@ fn a_leadership_is_handed_over_around_curators_latch() {
 
 /// Each side waits for the other, and knows its id.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn selectors_of_both_take_turns() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(target.addr()).await);
         let (elects, path) = (Recipe::LeaderSelector, "/interop/selector");

@@ -11,8 +11,9 @@ use super::curator::{client, on_both};
 const PATH: &str = "/interop/values";
 
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn values_of_both_are_the_same() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let shared = SharedValue::new(&ours, PATH, "ours").unwrap();
@@ -32,9 +33,10 @@ fn values_of_both_are_the_same() {
 
 /// Both add to one number at the same time, with the same lock for those who are too slow, and nothing is lost.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn both_add_to_one_number() {
     const ADDS: u32 = 50;
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let long = format!("{PATH}/long");
@@ -62,8 +64,9 @@ fn both_add_to_one_number() {
 
 /// What one compresses the other one decompresses: nothing, a word, and what shrinks to less than a hundredth.
 #[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
 fn compressed_data_of_both_are_the_same() {
-    on_both("interop_curator", async |curator, target| {
+    on_both(async |curator, target| {
         let plain = client(&target).await;
         let ours = plain.with_gzip();
         let theirs = curator.connect(target.addr()).await;

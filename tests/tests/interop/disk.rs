@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use testkit::dump::{self, SUPER_DIGEST};
-use testkit::gate;
 use testkit::options::Options;
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
@@ -262,10 +261,7 @@ fn take_over(
     after
 }
 
-fn change_places(test: &str, options: &Options) {
-    let Some(_) = gate::need(test, testkit::apache::Distribution::debian()) else {
-        return;
-    };
+fn change_places(options: &Options) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let first = {
@@ -286,25 +282,21 @@ fn change_places(test: &str, options: &Options) {
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn a_directory_of_logs_changes_places() {
-    change_places("a_directory_of_logs_changes_places", &options());
+    change_places(&options());
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn a_directory_of_snapshots_and_logs_changes_places() {
-    change_places(
-        "a_directory_of_snapshots_and_logs_changes_places",
-        &options().set("snapCount", 8),
-    );
+    change_places(&options().set("snapCount", 8));
 }
 
 /// What a member of an ensemble has logged is opened by both, and Apache ZooKeeper finds the digest of its own tree with each transaction.
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
-    let test = "each_member_of_an_ensemble_leaves_a_directory_with_digests";
-    let Some(_) = gate::need(test, testkit::apache::Distribution::debian()) else {
-        return;
-    };
     let directory = tempfile::tempdir().unwrap();
     let target = Target::start_in(Kind::Ensemble, options(), directory.path()).unwrap();
     write_all_kinds(target.addr(), "ours").hang_up();
@@ -372,11 +364,8 @@ fn files(directory: &Path, start: &str) -> Vec<(i64, PathBuf)> {
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn a_directory_whose_log_was_lost_under_writes_changes_places() {
-    let test = "a_directory_whose_log_was_lost_under_writes_changes_places";
-    let Some(_) = gate::need(test, testkit::apache::Distribution::debian()) else {
-        return;
-    };
     for (first, second) in [
         (Kind::Embedded, Kind::Apache),
         (Kind::Apache, Kind::Embedded),
@@ -430,11 +419,8 @@ fn a_directory_whose_log_was_lost_under_writes_changes_places() {
 
 /// A server that stands alone counts on where a leader's counter would end.
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn a_history_that_passes_the_end_of_a_counter_changes_places() {
-    let test = "a_history_that_passes_the_end_of_a_counter_changes_places";
-    let Some(_) = gate::need(test, testkit::apache::Distribution::debian()) else {
-        return;
-    };
     for (first, second) in [
         (Kind::Embedded, Kind::Apache),
         (Kind::Apache, Kind::Embedded),
@@ -460,11 +446,8 @@ fn a_history_that_passes_the_end_of_a_counter_changes_places() {
 /// A snapshot's access lists stand before its nodes. A node that gets one of its own while the nodes are written must not be
 /// open to all afterwards, on either server.
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn access_lists_set_while_a_snapshot_was_written_hold() {
-    let test = "access_lists_set_while_a_snapshot_was_written_hold";
-    let Some(_) = gate::need(test, testkit::apache::Distribution::debian()) else {
-        return;
-    };
     let only = |user: &'static str| {
         vec![Acl {
             perms: Perms::ALL,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use testkit::apache::Distribution;
+use testkit::dump;
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
-use testkit::{dump, gate};
 use tests::mixed::Kind::{Apache, Ours};
 use tests::mixed::{Kind, Mixed};
 use tests::promises;
@@ -14,9 +14,7 @@ use zk_client::{Client, CreateMode, Outcome};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
 async fn serve_together(kinds: &[Kind], observers: usize) {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     let ensemble = Mixed::start(Some(&apache), kinds, observers).await;
     assert_eq!(ensemble.until_all_serve().await, kinds.len() - 1);
     let all = kinds.len() + observers;
@@ -66,16 +64,19 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_follows_a_leader_of_apache_zookeeper_and_observes_it() {
     serve_together(&[Ours, Apache, Apache], 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_leads_members_of_apache_zookeeper() {
     serve_together(&[Apache, Apache, Ours], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn one_of_apache_zookeeper_leads_two_of_ours() {
     serve_together(&[Ours, Ours, Apache], 0).await;
 }
@@ -84,32 +85,31 @@ async fn one_of_apache_zookeeper_leads_two_of_ours() {
 const MOST_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn a_leader_of_ours_that_is_killed_costs_our_clients_nothing() {
-    if let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) {
-        promises::a_killed_leader_costs_clients_nothing(Some(&apache), &MOST_OURS).await;
-    }
+    let apache = Distribution::chosen().unwrap();
+    promises::a_killed_leader_costs_clients_nothing(Some(&apache), &MOST_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn a_silent_leader_of_ours_is_replaced() {
-    if let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) {
-        promises::a_silent_leader_is_replaced(Some(&apache), &MOST_OURS).await;
-    }
+    let apache = Distribution::chosen().unwrap();
+    promises::a_silent_leader_is_replaced(Some(&apache), &MOST_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn one_of_ours_without_its_disk_elects_none_of_apache_zookeeper() {
-    if let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) {
-        promises::a_lost_disk_elects_nobody(Some(&apache), &[Apache, Ours, Ours]).await;
-    }
+    let apache = Distribution::chosen().unwrap();
+    promises::a_lost_disk_elects_nobody(Some(&apache), &[Apache, Ours, Ours]).await;
 }
 
 /// Two of ours and one of Apache ZooKeeper: each leads once, and its clients and those of the others write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn each_of_three_leads_in_turn() {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     let kinds = [Ours, Apache, Ours];
     let mut ensemble = Mixed::start(Some(&apache), &kinds, 0).await;
     let client = Client::connect(ensemble.addrs()).await.unwrap();
@@ -143,12 +143,10 @@ async fn each_of_three_leads_in_turn() {
 
 /// Members of Apache ZooKeeper that change their list of members go on alone: ours does not know who belongs to them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
-    let mut ensemble = Mixed::prepare(Some(&apache), 3, 0);
-    ensemble.settings = "reconfigEnabled=true\n";
+    let apache = Distribution::chosen().unwrap();
+    let mut ensemble = Mixed::prepare("reconfigEnabled=true", Some(&apache), 3, 0);
     for member in [0, 1] {
         ensemble.run(member, Apache).await;
     }
@@ -196,9 +194,7 @@ async fn are_equal(ensemble: &Mixed) {
 
 /// The first member is away, and then comes with an empty disk. The last one leads.
 async fn catches_up(learner: Kind, others: Kind) {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     let mut ensemble = Mixed::start(Some(&apache), &[learner, others, others], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
@@ -232,21 +228,22 @@ async fn catches_up(learner: Kind, others: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_is_given_what_it_lacks_by_apache_zookeeper() {
     catches_up(Ours, Apache).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_gives_apache_zookeeper_what_it_lacks() {
     catches_up(Apache, Ours).await;
 }
 
 /// A leader of ours whose log does not reach back to what the learner has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_sends_apache_zookeeper_an_image() {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     // What is old is removed when a member starts.
     let settings = "snapCount=20\nautopurge.purgeInterval=1\nautopurge.snapRetainCount=3\n";
     let kinds = [Apache, Ours, Ours];
@@ -278,9 +275,7 @@ async fn ours_sends_apache_zookeeper_an_image() {
 
 /// The last member leads, and writes what nobody else has before it is killed. The others go on without that.
 async fn forgets_its_tail(former: Kind, others: Kind) {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     let mut ensemble = Mixed::start(Some(&apache), &[others, others, former], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
@@ -328,11 +323,13 @@ async fn forgets_its_tail(former: Kind, others: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn ours_forgets_what_members_of_apache_zookeeper_never_had() {
     forgets_its_tail(Ours, Apache).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn apache_zookeeper_forgets_what_ours_never_had() {
     forgets_its_tail(Apache, Ours).await;
 }
@@ -357,10 +354,9 @@ async fn write(client: Client, ends: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
 
 /// One member after the other becomes one of ours on the same data, and then one of Apache ZooKeeper again, while a client writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
 async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
-    let Some(apache) = gate::need("members with Apache ZooKeeper", Distribution::chosen()) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap();
     let mut ensemble = Mixed::start(Some(&apache), &[Apache; 3], 0).await;
     let client = Client::connect(ensemble.addrs()).await.unwrap();
     let session = client.session_id();

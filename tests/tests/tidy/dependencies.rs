@@ -96,7 +96,10 @@ fn dependencies(manifest: &str) -> BTreeMap<String, String> {
     for line in manifest.lines() {
         if line.starts_with('[') {
             inside = line.trim_end().ends_with("dependencies]");
-        } else if inside && let Some((name, value)) = line.split_once('=') {
+        } else if inside
+            && !line.starts_with('#')
+            && let Some((name, value)) = line.split_once('=')
+        {
             found.insert(name.trim().to_owned(), value.trim().to_owned());
         }
     }
@@ -203,11 +206,11 @@ fn no_banned_crate_is_locked() {
                 offences.push(format!("{name}: {why}"));
             }
         }
-        // Below the log output of binaries and tests it cannot be avoided; nothing of ours may use it.
+        // `tracing-subscriber` needs it. `x509-parser` is an optional dependency that is never built.
         if dependencies
             .iter()
             .any(|dependency| dependency == "lazy_static")
-            && name != "sharded-slab"
+            && !["sharded-slab", "x509-parser"].contains(&name.as_str())
         {
             offences.push(format!("{name} uses lazy_static"));
         }
@@ -241,7 +244,8 @@ fn no_crate_is_compiled_in_two_versions() {
         }
     }
     assert!(versions.len() > 50, "{tree}");
-    versions.retain(|name, versions| versions.len() > 1 && *name != "syn");
+    // The same exception as in deny.toml.
+    versions.retain(|name, versions| versions.len() > 1 && *name != "getrandom");
     assert!(versions.is_empty(), "{versions:?}");
 }
 

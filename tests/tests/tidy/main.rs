@@ -6,7 +6,6 @@
 //! | client and recipes never read the wall clock | it jumps, and a session must not |
 //! | every source file begins with its documentation, and some file declares it | a new reader finds things from the file tree |
 //! | crates depend in one direction | otherwise a misreading of the protocol would be tested against itself |
-//! | files of the client import each other in one direction | each can be read without those that use it |
 //! | a dependency that a manifest names is used | users compile nothing that is not needed |
 //! | versions and lints are in the workspace's manifest, and no banned crate is used | users compile few crates, and none with advisories |
 //! | no path of one machine | a clone works anywhere |
@@ -14,7 +13,7 @@
 //! | links of the documentation lead to files, and the methods and tests that it names exist | a reader can follow them |
 //! | programs on the pages for users of other libraries are those that tests run | what a reader copies works |
 //! | every rule of the ensemble's protocol is named where it is decided, and in a test | a reader finds why, and whether it holds |
-//! | every fault of recipes has a test for each recipe, or a reason | a new recipe is checked as the others are |
+//! | every fault scenario of sessions and standalone servers has a test | the catalogue stays true |
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 

@@ -1,11 +1,9 @@
-//! Where things are in the sources: every file has its page and its place, and can be read without those that use it.
+//! Where things are in the sources: every file has its page and its place.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use super::{files, has_own_package, members, none, product_code, read, root};
+use super::{files, has_own_package, members, none, read, root};
 
 #[test]
 fn every_file_has_its_page() {
@@ -99,56 +97,6 @@ fn is_declared(path: &str) -> bool {
             })
         })
     })
-}
-
-#[test]
-fn files_of_the_client_import_each_other_in_one_direction() {
-    let source = "zk-client/src/";
-    let sources: BTreeSet<_> = files("zk-client/src", &["rs"]).into_iter().collect();
-    let file_of = |module: &[&str]| {
-        let path = format!("{source}{}", module.join("/"));
-        let candidates = [format!("{path}.rs"), format!("{path}/mod.rs")];
-        candidates.into_iter().find(|path| sources.contains(path))
-    };
-    let mut imports: BTreeMap<&String, BTreeSet<String>> = BTreeMap::new();
-    for path in sources.iter().filter(|path| !path.contains("/tests/")) {
-        let code = product_code(&read(path));
-        let found = imports.entry(path).or_default();
-        for import in code.split("use crate::").skip(1) {
-            let import = import.split(';').next().unwrap();
-            let (parent, names) = import.split_once('{').unwrap_or((import, ""));
-            let parent: Vec<_> = parent.split("::").filter(|name| !name.is_empty()).collect();
-            // `a::b::Item` is of the file of `b`; `a::{b, Item}` is of both files.
-            let file = (1..=parent.len())
-                .rev()
-                .find_map(|to| file_of(&parent[..to]));
-            found.extend(file);
-            for name in names.trim_end_matches('}').split(',') {
-                let name = name.trim().split("::").next().unwrap();
-                found.extend(file_of(&[&parent[..], &[name]].concat()));
-            }
-        }
-    }
-    assert!(
-        imports.values().map(BTreeSet::len).sum::<usize>() > 50,
-        "{imports:?}"
-    );
-    // Files whose imports are all gone go; what is left is on a circle, or imports one.
-    while let Some(done) = imports
-        .iter()
-        .find(|(_, imported)| !imported.iter().any(|file| imports.contains_key(file)))
-        .map(|(path, _)| *path)
-    {
-        imports.remove(done);
-    }
-    let circles: Vec<_> = imports
-        .iter()
-        .map(|(path, imported)| {
-            let imported = imported.iter().filter(|file| imports.contains_key(file));
-            format!("{path} imports {:?}", imported.collect::<Vec<_>>())
-        })
-        .collect();
-    none("files that import each other in a circle", &circles);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Barriers: who waits for whom, and when.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::gate;
 use testkit::wait::{PATIENCE, wait_until};
 
 use crate::support::{Fixture, Running};
@@ -128,10 +127,9 @@ fn a_member_whose_node_is_deleted_is_told_that_nobody_waited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
 async fn java_programs_are_members_of_a_double_barrier() {
-    let Some(curator) = gate::need("a double barrier with Curator", Curator::shared()) else {
-        return;
-    };
+    let curator = Curator::shared().unwrap();
     let world = Fixture::start();
     let theirs = curator.connect(world.addr).await;
     let recipe = Recipe::DoubleBarrier(2);

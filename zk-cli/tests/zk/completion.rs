@@ -3,16 +3,12 @@
 use std::process::Command;
 
 use tempfile::TempDir;
-use testkit::gate;
 
 use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
-/// A shell at a terminal that finds `zk`, if the machine has this shell.
-fn start(shell: &str, arguments: &[&str], world: &Fixture) -> Option<Terminal> {
-    let found = Command::new(shell).arg("--version").output();
-    let found = found.map_err(|error| format!("{shell} does not run ({error}): install it"));
-    gate::need(&format!("completion in {shell}"), found)?;
+/// Starts a shell at a terminal, with `zk` on its `PATH`.
+fn start(shell: &str, arguments: &[&str], world: &Fixture) -> Terminal {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_zk"));
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new(shell);
@@ -24,7 +20,7 @@ fn start(shell: &str, arguments: &[&str], world: &Fixture) -> Option<Terminal> {
         )
         .env("PS1", "ready> ")
         .env("ZK_SERVERS", world.addr.to_string());
-    Some(Terminal::start(&command))
+    Terminal::start(&command)
 }
 
 fn completes(terminal: &mut Terminal) {
@@ -52,13 +48,12 @@ fn world() -> Fixture {
 #[test]
 fn bash_completes_commands_and_paths() {
     let world = world();
-    if let Some(mut bash) = start("bash", &["--norc", "--noprofile", "-i"], &world) {
-        bash.press(
-            "bind 'set show-all-if-ambiguous on'; source <(zk completion bash); echo read$((1))\r",
-        );
-        bash.shows("read1\n");
-        completes(&mut bash);
-    }
+    let mut bash = start("bash", &["--norc", "--noprofile", "-i"], &world);
+    bash.press(
+        "bind 'set show-all-if-ambiguous on'; source <(zk completion bash); echo read$((1))\r",
+    );
+    bash.shows("read1\n");
+    completes(&mut bash);
 }
 
 /// Names of nodes are text of others: what stands there must not be run.
@@ -75,9 +70,7 @@ fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
         world.text(&["create", "-p", &format!("/odd/{name}"), name]);
     }
     let folder = TempDir::new().unwrap();
-    let Some(mut bash) = start("bash", &["--norc", "--noprofile", "-i"], &world) else {
-        return;
-    };
+    let mut bash = start("bash", &["--norc", "--noprofile", "-i"], &world);
     let prepare = format!(
         "cd {}; source <(zk completion bash); unset ZK_SERVERS; clear",
         folder.path().display()
@@ -105,25 +98,25 @@ fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
 }
 
 #[test]
+#[ignore = "needs zsh"]
 fn zsh_completes_commands_and_paths() {
     let world = world();
-    if let Some(mut zsh) = start("zsh", &["-f", "-i"], &world) {
-        zsh.press(
-            "autoload -U compinit; compinit -D -u; source <(zk completion zsh); echo read$((1))\r",
-        );
-        zsh.shows("read1\n");
-        completes(&mut zsh);
-    }
+    let mut zsh = start("zsh", &["-f", "-i"], &world);
+    zsh.press(
+        "autoload -U compinit; compinit -D -u; source <(zk completion zsh); echo read$((1))\r",
+    );
+    zsh.shows("read1\n");
+    completes(&mut zsh);
 }
 
 #[test]
+#[ignore = "needs fish"]
 fn fish_completes_commands_and_paths() {
     let world = world();
-    if let Some(mut fish) = start("fish", &["--no-config"], &world) {
-        fish.press("zk completion fish | source; echo read(math 0 + 1)\r");
-        fish.shows("read1\n");
-        completes(&mut fish);
-    }
+    let mut fish = start("fish", &["--no-config"], &world);
+    fish.press("zk completion fish | source; echo read(math 0 + 1)\r");
+    fish.shows("read1\n");
+    completes(&mut fish);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Numbers that many clients set, or add to.
 
 use testkit::curator::Curator;
-use testkit::gate;
 
 use crate::support::Fixture;
 
@@ -29,8 +28,8 @@ fn a_count_is_set_and_followed() {
     assert_eq!(large.status, 2, "{}", large.err);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_atomic_long_is_changed_as_it_was_asked() {
+#[test]
+fn an_atomic_long_is_changed_as_it_was_asked() {
     let world = Fixture::start();
     let atomic = |words: &[&str]| world.zk(&[&["atomic-long", "/a"], words].concat());
     assert_eq!(atomic(&["get"]).out(), "0\n");
@@ -49,10 +48,14 @@ async fn an_atomic_long_is_changed_as_it_was_asked() {
     assert!(full.err.contains("out of the range"), "{}", full.err);
     // What one command leaves behind does not hold up who deletes the number.
     world.text(&["delete", "/a"]);
+}
 
-    let Some(curator) = gate::need("numbers with Curator", Curator::shared()) else {
-        return;
-    };
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
+async fn atomic_long_is_shared_with_curator() {
+    let world = Fixture::start();
+    let atomic = |words: &[&str]| world.zk(&[&["atomic-long", "/a"], words].concat());
+    let curator = Curator::shared().unwrap();
     let java = curator.connect(world.addr).await;
     assert_eq!(java.add("long", "/a", 5, 1).await, 5);
     assert_eq!(atomic(&["add", "-6"]).out(), "-1\n");

@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use testkit::curator::{Curator, Recipe};
-use testkit::gate;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::PATIENCE;
 
@@ -79,10 +78,9 @@ fn members_see_who_joins_and_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
 async fn java_programs_are_in_the_same_group() {
-    let Some(curator) = gate::need("groups with Curator", Curator::shared()) else {
-        return;
-    };
+    let curator = Curator::shared().unwrap();
     let world = Fixture::start();
     let theirs = curator.connect(world.addr).await;
     let member = Recipe::GroupMember;

@@ -2,13 +2,13 @@
 
 use std::process::{Command, Stdio};
 
-use testkit::gate;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{PATIENCE, wait_until};
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, InterProcessReadWriteLock};
 
 use crate::support::{Fixture, Running, acquired, is_running, zk};
+use crate::terminal::Terminal;
 
 #[test]
 fn a_command_runs_under_the_lock_and_gives_its_status() {
@@ -71,35 +71,19 @@ fn a_command_that_is_stopped_is_continued() {
 
 #[test]
 fn a_command_that_reads_the_terminal_gets_it_and_gives_it_back() {
-    let there = Command::new("script").arg("--version").output();
-    let there =
-        there.map_err(|error| format!("`script`, which makes a terminal, does not run: {error}"));
-    if gate::need("the terminal of a command", there).is_none() {
-        return;
-    }
     let world = Fixture::start();
-    let script = "zk lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";
-    let script = script.replace("zk", env!("CARGO_BIN_EXE_zk"));
-    let mut terminal = Command::new("script");
-    terminal
-        .args(["--quiet", "--return", "--command", &script, "/dev/null"])
-        .env("ZK_SERVERS", world.addr.to_string())
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut terminal = Running::start(terminal);
-    // The terminal shows what is typed, too.
-    for (wanted, typed) in [("acquired /a", "a\n"), ("one-a", "b\n"), ("two-b", "")] {
-        loop {
-            let line = terminal.line();
-            assert!(!line.is_empty(), "no more, and no {wanted}");
-            if line.contains(wanted) {
-                break;
-            }
-        }
-        terminal.write(typed.as_bytes());
+    let script = "\"$0\" lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", script, env!("CARGO_BIN_EXE_zk")])
+        .env("ZK_SERVERS", world.addr.to_string());
+    let mut terminal = Terminal::start(&command);
+    for (shown, typed) in [("acquired /a", "a\r"), ("one-a", "b\r")] {
+        terminal.shows(shown);
+        terminal.press(typed);
     }
-    assert_eq!(terminal.ended().status, 0);
+    terminal.shows("two-b");
+    assert_eq!(terminal.ended(), 0);
 }
 
 #[test]
@@ -154,6 +138,7 @@ fn a_lock_that_somebody_breaks_ends_the_command_and_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
 async fn a_command_is_over_before_somebody_else_has_the_lock() {
     const TIMEOUT: &str = "12s";
     let world = Fixture::start();

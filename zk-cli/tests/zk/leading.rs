@@ -1,7 +1,6 @@
 //! Commands that take part in the election of a leader, also beside Java programs.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::gate;
 use testkit::wait::{PATIENCE, wait_until};
 
 use crate::support::{Fixture, Running};
@@ -56,7 +55,9 @@ fn without_a_command_one_leads_until_input_ends_or_a_signal_comes() {
         for end in ["input", "TERM"] {
             let mut leader = world.running(&[command, "/a", "--id", "one"]);
             leads(&leader.line(), "one");
-            for wait in [&["--try"][..], &["--timeout", "2s"]] {
+            // The timeout is real, so wait for it only once per command.
+            let waits = [&["--try"][..], &["--timeout", "2s"]];
+            for wait in waits.into_iter().take(if end == "input" { 2 } else { 1 }) {
                 let refused = world.zk(&[&[command, "/a", "--id", "two"], wait].concat());
                 assert_eq!(refused.status, 75, "{}", refused.err);
             }
@@ -234,10 +235,9 @@ fn who_leads_is_told_to_those_who_take_no_part() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
 async fn java_programs_take_part() {
-    let Some(curator) = gate::need("elections with Curator", Curator::shared()) else {
-        return;
-    };
+    let curator = Curator::shared().unwrap();
     for &(command, recipe, other) in &BESIDE_JAVA {
         let world = Fixture::start();
         let theirs = curator.connect(world.addr).await;

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use testkit::{gate, python};
+use testkit::python;
 use zk_client::{Client, CreateMode};
 
 use crate::support::{Fixture, Running};
@@ -81,6 +81,7 @@ async fn readers_of_kazoo_hold_together() {
 }
 
 #[test]
+#[ignore = "needs kazoo"]
 fn kazoo_itself_is_seen() {
     const HOLDER: &str = "import sys
 from kazoo.client import KazooClient
@@ -89,9 +90,7 @@ client.start()
 with client.Lock('/a', 'web-1'):
     print('held', flush=True)
     sys.stdin.read()";
-    let Some(python) = gate::need("queues of kazoo", python::with_kazoo()) else {
-        return;
-    };
+    let python = python::with_kazoo().unwrap();
     let world = Fixture::start();
     let mut holder = Command::new(python);
     holder

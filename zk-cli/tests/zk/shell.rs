@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 use testkit::apache::Distribution;
-use testkit::gate;
+use testkit::process::{Signal, send_signal};
 use testkit::wait::wait_until;
 
 use crate::support::{Fixture, Running, zk};
@@ -179,12 +179,9 @@ fn a_script_can_end_at_the_first_line_that_fails() {
 
 /// The judge of scripts is ZooKeeper's own shell.
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn scripts_leave_the_same_nodes_as_zkcli() {
-    let distribution = Distribution::chosen();
-    let Some(distribution) = gate::need("scripts_leave_the_same_nodes_as_zkcli", distribution)
-    else {
-        return;
-    };
+    let distribution = Distribution::chosen().unwrap();
     // Without those whose version differs from server to server, and in words that both shells have.
     let script = "create /app \"hello world\" world:anyone:cdrwa\nset /app {\"x\":1}\ncreate /app/a 'it is \"q\"'\ncreate /app/b\n\
                   set /app/b \"\"\ncreate -s /app/n- x\ncreate /app/gone\ndelete /app/gone 0\ncreate -e /app/mine\n\
@@ -235,6 +232,7 @@ fn wrong_credentials_cost_no_session() {
 
 /// As at a terminal that Ctrl-S holds up.
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn a_session_goes_on_while_nobody_reads() {
     let world = Fixture::start();
     world.text(&["create", "/big", &"x".repeat(100_000)]);
@@ -266,7 +264,9 @@ fn a_signal_leaves_the_terminal_in_order() {
     let home = TempDir::new().unwrap();
     let mut command = Command::new("sh");
     let zk = env!("CARGO_BIN_EXE_zk");
-    let script = format!("{zk} shell; echo status=$?; stty -a");
+    let script = format!(
+        "sh -c 'echo $$ > \"$XDG_STATE_HOME/pid\"; exec {zk} shell'; echo status=$?; stty -a"
+    );
     command
         .args(["-c", &script])
         .env("ZK_SERVERS", world.addr.to_string())
@@ -276,11 +276,8 @@ fn a_signal_leaves_the_terminal_in_order() {
     // It does not stop, and its session goes on.
     terminal.press("create -e /mine\r\x1a");
     terminal.shows("\n/mine\n");
-    let parent = terminal.id().to_string();
-    let killed = Command::new("pkill")
-        .args(["-TERM", "-P", &parent])
-        .status();
-    assert!(killed.unwrap().success());
+    let pid = std::fs::read_to_string(home.path().join("pid")).unwrap();
+    send_signal(pid.trim().parse().unwrap(), Signal::SIGTERM);
     terminal.shows("status=143\n");
     terminal.becomes("lines are edited by the terminal", |screen| {
         let settings = screen.split_whitespace();
@@ -295,9 +292,9 @@ fn a_signal_leaves_the_terminal_in_order() {
 }
 
 #[test]
-fn a_script_ends_where_nothing_more_can_be_done() {
+#[ignore = "slow: waits for real timeouts"]
+fn script_stops_when_no_server_is_reachable() {
     let world = Fixture::start();
-    world.text(&["create", "/a", "x"]);
     let nobody = zk(world.addr, &["-s", "127.0.0.1:1", "shell"]);
     let mut nobody = Running::start(nobody);
     nobody.write(b"ls /\nls /\n");
@@ -308,7 +305,12 @@ fn a_script_ends_where_nothing_more_can_be_done() {
         "{}",
         ran.err
     );
+}
 
+#[test]
+fn a_script_ends_where_nothing_more_can_be_done() {
+    let world = Fixture::start();
+    world.text(&["create", "/a", "x"]);
     let mut unread = world.running(&["shell"]);
     unread.write(b"get /a\n");
     assert_eq!(unread.line(), "x");
@@ -334,11 +336,9 @@ fn a_script_ends_where_nothing_more_can_be_done() {
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn every_command_of_zkcli_is_there_with_its_options() {
-    let name = "every_command_of_zkcli_is_there_with_its_options";
-    let Some(distribution) = gate::need(name, Distribution::chosen()) else {
-        return;
-    };
+    let distribution = Distribution::chosen().unwrap();
     let world = Fixture::start();
     let mut process = distribution.shell(world.addr);
     let process = process

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::process::{Child, ChildStderr, ChildStdout, Command, Output, Stdio};
 
 use testkit::options::Options;
+use testkit::process::{send_signal, unignore_signals};
 use tests::target::Target;
 
 /// A server of its own for each test.
@@ -22,6 +23,7 @@ impl Fixture {
 
     /// With these settings of the server.
     pub(crate) fn with(options: Options) -> Self {
+        unignore_signals();
         let target = Target::start(options).expect("a server");
         let addr = target.addr();
         Self { target, addr }
@@ -138,9 +140,8 @@ impl Running {
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        let id = self.process.id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &id]).status();
-        assert!(sent.expect("there is a kill").success());
+        let signal = format!("SIG{name}").parse().expect("a signal name");
+        send_signal(self.process.id(), signal);
     }
 
     pub(crate) fn write(&mut self, input: &[u8]) {

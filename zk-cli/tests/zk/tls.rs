@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
-use testkit::apache::{self, Distribution};
-use testkit::gate;
+use testkit::apache::Distribution;
 use testkit::options::Options;
 use testkit::ports::lasting_port;
+use testkit::process::Server;
 use testkit::tls::{Certificates, TlsFront};
 
 use crate::support::{Fixture, Ran, Running, zk};
@@ -41,9 +41,7 @@ fn run(server: SocketAddr, file: &Path, words: &[&str]) -> Ran {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_and_words_go_through_tls() {
-    let Some(certificates) = gate::need("TLS", Certificates::new()) else {
-        return;
-    };
+    let certificates = Certificates::generate();
     let world = Fixture::start();
     let front = TlsFront::start(&certificates, &certificates.server(), world.addr).await;
     let (_kept, file) = configuration(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
@@ -67,7 +65,14 @@ async fn sessions_and_words_go_through_tls() {
         "/a",
     ];
     assert_eq!(world.zk_alone(&theirs).out(), "one");
-    // The file is for that port alone.
+}
+
+#[test]
+#[ignore = "slow: waits for real timeouts"]
+fn tls_to_a_plaintext_port_fails_with_a_hint() {
+    let (certificates, world) = (Certificates::generate(), Fixture::start());
+    let (_kept, file) = configuration(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
+    let file = file.to_str().unwrap();
     let ran = world.zk(&["--client-configuration", file, "get", "/a"]);
     assert_eq!(ran.status, 69, "{}", ran.err);
     assert!(
@@ -78,11 +83,9 @@ async fn sessions_and_words_go_through_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
 async fn who_proves_nothing_is_not_trusted() {
-    let made = Certificates::new().and_then(|ours| Ok((ours, Certificates::new()?)));
-    let Some((certificates, strangers)) = gate::need("TLS", made) else {
-        return;
-    };
+    let (certificates, strangers) = (Certificates::generate(), Certificates::generate());
     let world = Fixture::start();
     world.text(&["create", "/a", "one"]);
     let elsewhere = certificates.server_elsewhere();
@@ -125,9 +128,7 @@ async fn who_proves_nothing_is_not_trusted() {
 /// A trust store can have the certificates of servers. Whoever has the key of one cannot certify others with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_trusted_server_is_no_authority() {
-    let Some(certificates) = gate::need("TLS", Certificates::new()) else {
-        return;
-    };
+    let certificates = Certificates::generate();
     let world = Fixture::start();
     world.text(&["create", "/a", "one"]);
     let elsewhere = certificates.server_elsewhere();
@@ -147,9 +148,7 @@ async fn a_trusted_server_is_no_authority() {
 
 #[test]
 fn lines_without_an_effect_are_refused() {
-    let Some(certificates) = gate::need("TLS", Certificates::new()) else {
-        return;
-    };
+    let certificates = Certificates::generate();
     let nobody = lasting_port().unwrap();
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("client.properties");
@@ -211,11 +210,10 @@ fn lines_without_an_effect_are_refused() {
 }
 
 #[test]
+#[ignore = "needs Apache ZooKeeper"]
 fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
-    let found = Distribution::chosen().and_then(|apache| Ok((apache, Certificates::new()?)));
-    let Some((apache, certificates)) = gate::need("TLS with Apache ZooKeeper", found) else {
-        return;
-    };
+    let apache = Distribution::chosen().unwrap().program();
+    let certificates = Certificates::generate();
     let directory = TempDir::new().unwrap();
     let secure = lasting_port().unwrap();
     let (key, trust) = (certificates.server(), certificates.authority());
@@ -228,7 +226,7 @@ fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
         .set("ssl.keyStore.location", key.display())
         .set("ssl.trustStore.location", trust.display())
         .set("ssl.clientHostnameVerification", false);
-    let _server = apache::Server::start(&apache, &options, directory.path()).unwrap();
+    let _server = Server::start(&apache, &options, directory.path()).unwrap();
     let (_kept, file) = configuration(&certificates, "");
     let said = |words: &[&str]| {
         let ran = run(secure, &file, words);
@@ -240,4 +238,47 @@ fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
     said(&["create", "/a", "one"]);
     assert_eq!(said(&["get", "/a"]), "one");
     assert!(said(&["word", "srvr"]).contains("Mode: "));
+}
+
+/// Java omits the public point from EC private keys, and `ring` requires it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs keytool and openssl"]
+async fn keys_from_keytool_authenticate_the_client() {
+    let certificates = Certificates::generate();
+    let world = Fixture::start();
+    world.text(&["create", "/a", "one"]);
+    for algorithm in [
+        "EC -groupname secp256r1",
+        "EC -groupname secp384r1",
+        "RSA -keysize 2048",
+    ] {
+        let directory = TempDir::new().unwrap();
+        // The conversion that `zk` suggests for a Java key store, and a certificate from our CA.
+        let script = format!(
+            "store='-keystore client.p12 -storepass secret -alias client'
+             keytool -genkeypair $store -keyalg {algorithm} -dname CN=client
+             openssl pkcs12 -in client.p12 -passin pass:secret -nodes -nocerts -out key.pem
+             echo basicConstraints=CA:FALSE > extensions
+             keytool -certreq $store | openssl x509 -req -CA $0 -extfile extensions -out cert.pem
+             cat key.pem cert.pem > client.pem
+             cat key.pem $1 > mismatched.pem"
+        );
+        let mut command = std::process::Command::new("sh");
+        command.args(["-ec", &script]).current_dir(directory.path());
+        command.args([certificates.authority_as_server(), certificates.client()]);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+
+        let front = TlsFront::start(&certificates, &certificates.server(), world.addr).await;
+        let get = |key_store: &str| {
+            let key_store = directory.path().join(key_store);
+            let line = format!("zookeeper.ssl.keyStore.location={}", key_store.display());
+            let (_kept, file) = configuration(&certificates, &line);
+            run(front.addr(), &file, &["get", "/a"])
+        };
+        let ran = get("client.pem");
+        assert_eq!(ran.out(), "one", "{algorithm}: {}", ran.err);
+        let ran = get("mismatched.pem");
+        assert_eq!(ran.status, 2, "{algorithm}: {}", ran.err);
+    }
 }

@@ -1,10 +1,9 @@
 //! Who holds and who waits, as people see it: names, words at a terminal, and a command that would wait for itself.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use testkit::gate;
-
-use crate::support::{Fixture, Running, acquired};
+use crate::support::{Fixture, acquired, zk};
+use crate::terminal::Terminal;
 
 #[test]
 fn a_holder_is_known_by_its_host_and_process_or_by_what_it_says() {
@@ -51,52 +50,38 @@ fn a_quiet_command_says_nothing() {
     );
 }
 
-fn has_terminals() -> bool {
-    let there = Command::new("script").arg("--version").output();
-    let there =
-        there.map_err(|error| format!("`script`, which makes a terminal, does not run: {error}"));
-    gate::need("words at a terminal", there).is_some()
-}
-
-fn at_terminal(world: &Fixture, words: &str) -> Running {
-    let script = format!("{} {words}", env!("CARGO_BIN_EXE_zk"));
-    let mut terminal = Command::new("script");
-    terminal
-        .args(["--quiet", "--return", "--command", &script, "/dev/null"])
-        .env("ZK_SERVERS", world.addr.to_string())
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    Running::start(terminal)
+/// Waits until a line of the screen starts and ends like this.
+#[track_caller]
+fn shows_line(terminal: &Terminal, start: &str, end: &str) {
+    terminal.becomes(&format!("a line {start:?}…{end:?}"), |screen| {
+        let mut lines = screen.lines().map(str::trim_end);
+        lines.any(|line| line.starts_with(start) && line.ends_with(end))
+    });
 }
 
 #[test]
 fn a_terminal_shows_how_many_members_are_at_a_double_barrier() {
-    if !has_terminals() {
-        return;
-    }
     let world = Fixture::start();
     world.text(&["create", "/a"]);
     world.text(&["create", "/a/no-member"]);
-    let mut terminal = at_terminal(&world, "double-barrier /a --members 3 -- true");
-    let line = terminal.line();
-    assert_eq!(line.trim_end(), "waits at /a, where 1 of 3 members are");
     let member = ["double-barrier", "/a", "--members", "3", "--", "true"];
+    let terminal = Terminal::start(&zk(world.addr, &member));
+    let shows_only = |text: &str| terminal.becomes(text, |screen| screen.trim_end() == text);
+    let first = "waits at /a, where 1 of 3 members are";
+    shows_only(first);
     let second = world.running(&member);
-    let line = terminal.line();
-    assert_eq!(line.trim_end(), "waits at /a, where 2 of 3 members are");
+    let both = format!("{first}\nwaits at /a, where 2 of 3 members are");
+    shows_only(&both);
     let third = world.running(&member);
-    assert_eq!(terminal.line().trim_end(), "entered /a");
-    for member in [terminal, second, third] {
+    shows_only(&format!("{both}\nentered /a"));
+    assert_eq!(terminal.ended(), 0);
+    for member in [second, third] {
         assert_eq!(member.ended().status, 0);
     }
 }
 
 #[test]
 fn a_terminal_shows_for_whom_a_command_waits() {
-    if !has_terminals() {
-        return;
-    }
     let world = Fixture::start();
     let mut first = world.running(&["lock", "/a", "--data", "Ada"]);
     acquired(&first.line(), "/a");
@@ -104,25 +89,19 @@ fn a_terminal_shows_for_whom_a_command_waits() {
     let queue = || world.text(&["participants", "/a"]).lines().count();
     testkit::wait::wait_until("the second one queues", || queue() == 2);
 
-    let mut terminal = at_terminal(&world, "lock /a -- echo ran");
-    let line = terminal.line();
-    assert!(
-        line.starts_with("waits for /a, held by \"Ada\", session 0x"),
-        "{line}"
-    );
-    assert!(line.trim_end().ends_with("; 1 other comes first"), "{line}");
+    let terminal = Terminal::start(&zk(world.addr, &["lock", "/a", "--", "echo", "ran"]));
+    let held_by = |holder| format!("waits for /a, held by \"{holder}\", session 0x");
+    shows_line(&terminal, &held_by("Ada"), "; 1 other comes first");
     first.end_input();
     acquired(&second.line(), "/a");
-    let line = terminal.line();
-    assert!(
-        line.starts_with("waits for /a, held by \"Bob\", session 0x"),
-        "{line}"
-    );
-    assert!(!line.contains("first"), "{line}");
+    terminal.becomes("only Bob is ahead", |screen| {
+        let line = screen.lines().nth(1).unwrap_or_default();
+        line.starts_with(&held_by("Bob")) && !line.contains("first")
+    });
     second.end_input();
-    acquired(terminal.line().trim_end(), "/a");
-    assert_eq!(terminal.line().trim_end(), "ran");
-    assert_eq!(terminal.ended().status, 0);
+    shows_line(&terminal, "acquired /a token=", "");
+    shows_line(&terminal, "ran", "ran");
+    assert_eq!(terminal.ended(), 0);
 }
 
 #[test]

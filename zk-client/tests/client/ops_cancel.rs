@@ -21,7 +21,7 @@ async fn start() -> (Fake, Client) {
     (fake, client)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c11_reads_are_safe() {
     let (fake, client) = start().await;
     let mut finished = 0;
@@ -44,7 +44,7 @@ async fn fs_c11_reads_are_safe() {
     assert_eq!(fake.names("/"), ["known"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r6_a_protected_create_leaves_nothing_behind() {
     let (fake, client) = start().await;
     let mut finished = 0;
@@ -66,7 +66,7 @@ async fn fs_r6_a_protected_create_leaves_nothing_behind() {
     assert!(finished > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r6_nor_does_one_whose_reply_was_lost() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -95,7 +95,7 @@ async fn fs_r6_nor_does_one_whose_reply_was_lost() {
     assert!(finished > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_is_finished_by_the_worker() {
     let (fake, client) = start().await;
     for when in every_way(POLLS) {
@@ -116,7 +116,7 @@ async fn a_guaranteed_delete_is_finished_by_the_worker() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_happen_whole_or_not_at_all() {
     let (fake, client) = start().await;
     for when in every_way(POLLS) {
@@ -135,7 +135,7 @@ async fn writes_happen_whole_or_not_at_all() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_recursive_delete_can_be_taken_up_again() {
     let (fake, client) = start().await;
     for when in every_way(POLLS) {
@@ -149,7 +149,7 @@ async fn a_recursive_delete_can_be_taken_up_again() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guaranteed_recursive_delete_is_finished_by_the_worker() {
     let (fake, client) = start().await;
     for when in every_way(POLLS) {

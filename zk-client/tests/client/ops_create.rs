@@ -10,7 +10,7 @@ use zk_client::{Acl, CreateMode, ErrorCode, ErrorKind, OpCode, Outcome, SessionI
 
 const CREATE: OpCode = OpCode::CREATE2;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_kind_arrives_as_it_was_asked_for() {
     use CreateMode::*;
     let fake = Fake::start().await;
@@ -43,7 +43,7 @@ async fn each_kind_arrives_as_it_was_asked_for() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_makes_no_request_is_refused_before_it_is_sent() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -83,7 +83,7 @@ async fn what_makes_no_request_is_refused_before_it_is_sent() {
     assert_eq!(created.path.as_str(), "/0000000000");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -117,7 +117,7 @@ async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -154,7 +154,7 @@ async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
     assert_eq!(error.code(), Some(ErrorCode::NO_NODE));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_protected_name_follows_curators_contract() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -173,7 +173,7 @@ async fn a_protected_name_follows_curators_contract() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -196,7 +196,7 @@ async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
     assert_eq!(fake.count(CREATE), 1, "found, not made again");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_create_that_never_arrived_is_made_after_the_search() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -211,7 +211,7 @@ async fn a_create_that_never_arrived_is_made_after_the_search() {
     assert_eq!((fake.names("/").len(), fake.count(CREATE)), (1, 3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -232,7 +232,7 @@ async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -256,7 +256,7 @@ async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn giving_up_leaves_the_node_to_the_worker() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -273,7 +273,7 @@ async fn giving_up_leaves_the_node_to_the_worker() {
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idempotent_create_recognises_its_own_node_only() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -297,7 +297,7 @@ async fn an_idempotent_create_recognises_its_own_node_only() {
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retries_are_counted_per_call() {
     let fake = Fake::start().await;
     let client = connect(&fake)
@@ -316,7 +316,7 @@ async fn retries_are_counted_per_call() {
     assert_eq!(fake.count(CREATE), 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -335,7 +335,7 @@ async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
     assert_eq!((acl("/d"), acl("/e")), (mine, vec![Acl::open_unsafe()]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_view_of_one_session_does_nothing_in_the_next() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -369,7 +369,7 @@ async fn a_view_of_one_session_does_nothing_in_the_next() {
     client.create("/b", "").await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_there_gets_the_data_if_its_creator_wants_that() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;

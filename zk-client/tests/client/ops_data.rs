@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use crate::support::through;
 use crate::support::{connect, retrying};
 use testkit::fake::{Fake, Fault};
 use testkit::wait::soon;
 use zk_client::{Acl, CreateMode, ErrorCode, OpCode, Outcome, Stat, WatcherType, zpath};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_is_written_is_read() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -43,7 +44,7 @@ async fn what_is_written_is_read() {
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_carry_operation_path_and_code() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -90,7 +91,7 @@ async fn errors_carry_operation_path_and_code() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reads_are_repeated_and_writes_of_unknown_outcome_are_not() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -122,7 +123,7 @@ async fn reads_are_repeated_and_writes_of_unknown_outcome_are_not() {
     assert_eq!(fake.count(OpCode::DELETE), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r18_an_idempotent_write_is_applied_once() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -169,7 +170,7 @@ async fn fs_r18_an_idempotent_write_is_applied_once() {
 }
 
 /// The last attempt was refused, or never sent; the first one worked.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r18_an_error_speaks_of_all_attempts() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -211,7 +212,7 @@ async fn fs_r18_an_error_speaks_of_all_attempts() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -231,7 +232,7 @@ async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
 }
 
 /// The worker goes on with the whole subtree, and with the rules of the view that was asked.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_with_children_outlives_its_connection() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -272,7 +273,7 @@ async fn a_guaranteed_delete_with_children_outlives_its_connection() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn answers_do_not_enter_the_worker() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -303,7 +304,7 @@ async fn answers_do_not_enter_the_worker() {
     assert_eq!(fake.count(OpCode::DELETE), 4);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -321,7 +322,7 @@ async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
 }
 
 /// Others may have made a node of that name by then.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_of_one_session_does_not_happen_in_the_next() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -344,7 +345,7 @@ async fn a_guaranteed_delete_of_one_session_does_not_happen_in_the_next() {
 }
 
 /// A server that takes no writes is no refusal: the client looks for one that does, and may be at it already.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_worker_waits_for_a_server_that_takes_writes() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -365,7 +366,7 @@ async fn the_worker_waits_for_a_server_that_takes_writes() {
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quiet_and_idempotent_deletes_take_absence_for_success() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -376,7 +377,7 @@ async fn quiet_and_idempotent_deletes_take_absence_for_success() {
     assert_eq!(fake.names("/"), [""; 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_subtree_goes_whole_even_while_others_fill_it() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -407,7 +408,7 @@ async fn a_subtree_goes_whole_even_while_others_fill_it() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_multi_answers_each_handle_with_its_type() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -441,7 +442,7 @@ async fn a_multi_answers_each_handle_with_its_type() {
     assert!(client.multi().commit().await.unwrap().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_multi_names_the_operation_and_changes_nothing() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -491,7 +492,7 @@ async fn a_failed_multi_names_the_operation_and_changes_nothing() {
     assert_eq!(fake.count(OpCode::MULTI), 1, "nothing was sent");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_of_reads_answers_each_on_its_own() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -511,7 +512,7 @@ async fn a_batch_of_reads_answers_each_on_its_own() {
     assert!(error.to_string().contains("/nope"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_view_hides_its_root_everywhere() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -568,7 +569,7 @@ async fn a_view_hides_its_root_everywhere() {
     assert!(client.with_namespace("nope").is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deadline_ends_a_call_that_is_not_answered() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -584,10 +585,10 @@ async fn a_deadline_ends_a_call_that_is_not_answered() {
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_builder_says_whether_and_how_often_a_read_is_repeated() {
     let fake = Fake::start().await;
-    let builder = || zk_client::Client::builder(fake.address.to_string()).unwrap();
+    let builder = || through(fake.proxy());
     let policy = |retries| zk_client::retry::RetryNTimes::new(retries, Duration::from_millis(1));
     for (builder, is_repeated) in [
         (builder(), true),

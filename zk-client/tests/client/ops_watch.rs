@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::through;
 use crate::support::{connect, retrying};
 use testkit::fake::{Fake, Fault};
 use testkit::wait::soon;
@@ -15,7 +16,7 @@ fn create(tree: &mut testkit::fake::Tree, path: &str) {
     tree.create(path, "", CreateMode::Persistent, 0).unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_read_watches_what_it_read() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -38,7 +39,7 @@ async fn each_read_watches_what_it_read() {
     assert_eq!(plain(&soon(gone).await), (EventKind::Deleted, "/a"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -61,7 +62,7 @@ async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_absent_node_gets_no_data_watch() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -70,7 +71,7 @@ async fn an_absent_node_gets_no_data_watch() {
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c8_a_change_during_a_lost_connection_fires_once() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -91,7 +92,7 @@ async fn fs_c8_a_change_during_a_lost_connection_fires_once() {
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_without_a_change_survives_a_lost_connection() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -104,7 +105,7 @@ async fn a_watch_without_a_change_survives_a_lost_connection() {
     assert_eq!(plain(&soon(changed).await), (EventKind::DataChanged, "/a"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c9_a_watch_whose_reply_was_lost_is_set_by_the_repeat() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -116,12 +117,11 @@ async fn fs_c9_a_watch_whose_reply_was_lost_is_set_by_the_repeat() {
 }
 
 /// A reader that stands still for two timeouts: the session goes on, pings flow, and no event is lost.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
     let fake = Fake::start().await;
     let timeout = Duration::from_secs(3);
-    let client = zk_client::Client::builder(fake.address.to_string())
-        .unwrap()
+    let client = through(fake.proxy())
         .session_timeout(timeout)
         .connect()
         .await
@@ -134,7 +134,7 @@ async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
         fake.change(|tree| tree.set("/a", "x", -1)).unwrap();
     }
     // Then silence, but for pings: without their answers the connection would be given up, and the watch tell of a gap.
-    let start = std::time::Instant::now();
+    let start = tokio::time::Instant::now();
     fake.until("two timeouts", |_| start.elapsed() >= timeout * 2)
         .await;
     assert_eq!(client.exists("/a").await.unwrap().unwrap().version, changes);
@@ -145,7 +145,7 @@ async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn persistent_watches_go_on_and_tell_of_gaps() {
     let fake = Fake::start().await;
     let client = retrying(&fake).await;
@@ -189,7 +189,7 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
     assert_eq!(plain(&event), (EventKind::Deleted, "/a/b/c"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c6_the_end_of_the_session_ends_every_watch_once() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -204,7 +204,7 @@ async fn fs_c6_the_end_of_the_session_ends_every_watch_once() {
     assert_eq!(going_on.next().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_watches_are_unregistered_at_the_server() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -228,7 +228,7 @@ async fn dropped_watches_are_unregistered_at_the_server() {
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_view_shows_its_own_paths_in_events() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -244,7 +244,7 @@ async fn a_view_shows_its_own_paths_in_events() {
     assert_eq!(plain(&soon(child).await), (EventKind::ChildrenChanged, "/"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watches_of_dropped_reads_are_not_left_behind() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;

@@ -8,25 +8,13 @@ use testkit::fake::Fake;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, EventKind, OpCode};
 
+use crate::support::connect;
+
 const MINUTE: Duration = Duration::from_secs(60);
 /// 200 ms doubled up to 5 s, with half of each left to chance: some 20 in a minute. Without growth it would be 1200.
 const MOST_IN_A_MINUTE: usize = 30;
 /// The longest wait, with the jitter of a loss.
 const LONGEST_WAIT: Duration = Duration::from_millis(5_200);
-
-async fn in_memory(fake: &Fake) -> Client {
-    let server = fake.clone();
-    Client::builder("in-memory")
-        .unwrap()
-        .connector(move |_| {
-            let (ours, theirs) = tokio::io::duplex(64 * 1024);
-            tokio::spawn(server.clone().serve(theirs));
-            std::future::ready(Ok(ours))
-        })
-        .connect()
-        .await
-        .unwrap()
-}
 
 /// Counts the handshakes of a minute, then lets the server recover, and waits for an answer.
 async fn a_minute_and_after(fake: &Fake, client: &Client, recover: impl FnOnce()) {
@@ -56,7 +44,7 @@ async fn a_minute_and_after(fake: &Fake, client: &Client, recover: impl FnOnce()
 #[tokio::test(start_paused = true)]
 async fn fs_c8_a_server_that_always_refuses_the_watches_is_not_stormed() {
     let fake = Fake::start().await;
-    let client = in_memory(&fake).await;
+    let client = connect(&fake).await;
     let (_, watch) = client.exists("/a").watch().await.unwrap();
     fake.refuse(Some((OpCode::SET_WATCHES, ErrorCode::MARSHALLING_ERROR)));
     a_minute_and_after(&fake, &client, || fake.refuse(None)).await;
@@ -68,7 +56,7 @@ async fn fs_c8_a_server_that_always_refuses_the_watches_is_not_stormed() {
 #[tokio::test(start_paused = true)]
 async fn fs_c13_a_server_that_shakes_hands_and_hangs_up_is_not_stormed() {
     let fake = Fake::start().await;
-    let client = in_memory(&fake).await;
+    let client = connect(&fake).await;
     client.exists("/").await.unwrap();
     fake.hang_up(true);
     a_minute_and_after(&fake, &client, || fake.hang_up(false)).await;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::support::connect;
+use crate::support::through;
 use testkit::cancel::{dropped, every_way};
 use testkit::fake::{Fake, Fault};
 use testkit::wait::PATIENCE;
@@ -23,7 +24,7 @@ async fn back_to(before: usize) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c16_a_closed_client_leaves_nothing() {
     let fake = Fake::start().await;
     let before = tasks();
@@ -47,7 +48,7 @@ async fn fs_c16_a_closed_client_leaves_nothing() {
 }
 
 /// Whoever waits for errors would wait for ever, as long as there is any handle.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_listens_for_errors_hears_that_the_client_is_closed() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -62,7 +63,7 @@ async fn who_listens_for_errors_hears_that_the_client_is_closed() {
     assert!(late.next().await.is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c16_a_client_let_go_leaves_nothing() {
     let fake = Fake::start().await;
     let before = tasks();
@@ -91,7 +92,7 @@ async fn fs_c16_a_client_let_go_leaves_nothing() {
     assert_eq!(last.unwrap().kind, EventKind::End);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c16_let_go_without_a_connection() {
     let fake = Fake::start().await;
     let before = tasks();
@@ -120,15 +121,12 @@ async fn fs_c16_let_go_without_a_connection() {
     assert_eq!(fake.count(OpCode::CLOSE_SESSION), closed + 1);
     // Never connected at all.
     fake.accept(false);
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
-        .start()
-        .unwrap();
+    let client = through(fake.proxy()).start().unwrap();
     drop(client);
     back_to(before).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c16_close_in_the_middle_of_things() {
     let fake = Fake::start().await;
     let before = tasks();
@@ -139,9 +137,7 @@ async fn fs_c16_close_in_the_middle_of_things() {
     created.unwrap();
     closed.unwrap();
     // The answer never comes.
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
-        .session_timeout(Duration::from_millis(900));
+    let client = through(fake.proxy()).session_timeout(Duration::from_millis(900));
     let client = client.connect().await.unwrap();
     fake.fault(OpCode::CLOSE_SESSION, Fault::Silence);
     let error = client.close().await.unwrap_err();
@@ -177,7 +173,7 @@ async fn dropped_at_every_await_point() {
     assert!(finished > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_sessions_leave_nothing() {
     let fake = Fake::start().await;
     let before = tasks();

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use crate::support::through;
 use testkit::fake::Fake;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -207,8 +208,7 @@ fn silence(fake: &Fake, silence: &str) {
 
 /// Waits for ever, where that is up to it.
 fn patient(fake: &Fake) -> ClientBuilder {
-    Client::builder(fake.address.to_string())
-        .unwrap()
+    through(fake.proxy())
         .session_timeout(TIMEOUT)
         .connect_patience(Duration::MAX)
 }
@@ -220,7 +220,7 @@ async fn silenced(fake: &Fake, client: &Client, how: &str) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn everything_ends_when_the_client_is_closed() {
     for how in SILENCES {
         let fake = Fake::start().await;
@@ -299,7 +299,7 @@ impl Elsewhere for Runtime {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_belongs_to_a_session_ends_with_it() {
     for how in SILENCES {
         for told_by in ["a server", "the clock"] {
@@ -345,7 +345,7 @@ async fn what_belongs_to_a_session_ends_with_it() {
 }
 
 /// More than wait in line, and on the wire only one.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn those_who_wait_for_room_are_told_as_well() {
     for closed in [true, false] {
         let fake = Fake::start().await;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use crate::support::connect;
-use testkit::cutting::Cutter;
+use crate::support::through;
 use testkit::fake::{Fake, Fault};
+use testkit::proxy::{Direction, Proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use zk_client::{
@@ -30,24 +31,11 @@ async fn a_stream_of_the_users_own_that_holds_bytes_back_is_flushed() {
     client.close().await.unwrap();
 }
 
-async fn cutting(fake: &Fake) -> (Client, Cutter) {
-    let cutter = Cutter::default();
-    let (address, streams) = (fake.address, cutter.clone());
-    let client = Client::builder("fake")
-        .unwrap()
-        .reconnect_jitter(Duration::ZERO)
-        .connector(move |_| {
-            let streams = streams.clone();
-            async move {
-                let stream = TcpStream::connect(address).await?;
-                stream.set_nodelay(true)?;
-                Ok(streams.wrap(stream))
-            }
-        })
-        .connect()
-        .await
-        .unwrap();
-    (client, cutter)
+async fn proxied(fake: &Fake) -> (Client, Proxy) {
+    let proxy = fake.proxy();
+    let builder = through(proxy.clone());
+    let client = builder.reconnect_jitter(Duration::ZERO).connect().await;
+    (client.unwrap(), proxy)
 }
 
 fn is_lost(error: &Error) -> bool {
@@ -60,11 +48,11 @@ async fn until(client: &Client, wanted: impl FnMut(&SessionState) -> bool) -> Se
     reached.expect("the state is reached").unwrap()
 }
 
-/// A create with a plan for its connection; true if it was answered.
-async fn create_and_check(fake: &Fake, client: &Client, cutter: &Cutter, path: &str) -> bool {
+/// A create through the proxy; true if it was answered.
+async fn create_and_check(fake: &Fake, client: &Client, proxy: &Proxy, path: &str) -> bool {
     let session = client.session_id();
     let result = client.create(path, "data").send().await;
-    cutter.plan(|plan| (plan.write, plan.read) = (None, None));
+    proxy.heal();
     if let Err(error) = &result {
         assert!(is_lost(error), "{error}");
     }
@@ -79,14 +67,14 @@ async fn create_and_check(fake: &Fake, client: &Client, cutter: &Cutter, path: &
     result.is_ok()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_a_request() {
     let fake = Fake::start().await;
-    let (client, cutter) = cutting(&fake).await;
+    let (client, proxy) = proxied(&fake).await;
     let mut answered = Vec::new();
     for bytes in 0..LONGEST_FRAME {
-        cutter.plan(|plan| plan.write = Some(bytes));
-        answered.push(create_and_check(&fake, &client, &cutter, &format!("/n{bytes:03}")).await);
+        proxy.cut_after(Direction::ToServer, bytes);
+        answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
     // Never answered up to the last byte, always from there on.
     let whole = answered.iter().position(|ok| *ok).unwrap();
@@ -94,17 +82,17 @@ async fn fs_c1_cut_at_every_byte_of_a_request() {
         whole > 40 && answered[whole..].iter().all(|ok| *ok),
         "{answered:?}"
     );
-    assert!(cutter.plan(|plan| plan.cuts) >= whole);
+    assert!(proxy.accepted() > whole);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_a_reply() {
     let fake = Fake::start().await;
-    let (client, cutter) = cutting(&fake).await;
+    let (client, proxy) = proxied(&fake).await;
     let mut answered = Vec::new();
     for bytes in 0..2 * LONGEST_FRAME {
-        cutter.plan(|plan| plan.read = Some(bytes));
-        answered.push(create_and_check(&fake, &client, &cutter, &format!("/n{bytes:03}")).await);
+        proxy.cut_after(Direction::ToClient, bytes);
+        answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
     let whole = answered.iter().position(|ok| *ok).unwrap();
     assert!(
@@ -113,30 +101,30 @@ async fn fs_c1_cut_at_every_byte_of_a_reply() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_the_handshake() {
     let fake = Fake::start().await;
-    let (client, cutter) = cutting(&fake).await;
+    let (client, proxy) = proxied(&fake).await;
     client.create("/a", "").await.unwrap();
     let session = client.session_id();
     for bytes in 0..49 {
-        cutter.plan(|plan| plan.write = Some(bytes));
+        proxy.cut_after(Direction::ToServer, bytes);
         fake.cut();
         // Without an outcome: a read that is repeated by hand.
         while client.exists("/a").await.is_err() {}
-        cutter.plan(|plan| (plan.write, plan.read) = (None, Some(bytes)));
+        proxy.heal();
+        proxy.cut_after(Direction::ToClient, bytes);
         fake.cut();
         while client.exists("/a").await.is_err() {}
-        cutter.plan(|plan| plan.read = None);
+        proxy.heal();
         assert_eq!(client.session_id(), session, "after {bytes} bytes");
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
     let fake = Fake::start().await;
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
+    let client = through(fake.proxy())
         .session_timeout(Duration::from_secs(3))
         .connect()
         .await
@@ -155,11 +143,10 @@ async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
     assert_eq!(client.session_id(), session);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
     let fake = Fake::start().await;
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
+    let client = through(fake.proxy())
         .session_timeout(Duration::from_millis(600))
         .connect()
         .await
@@ -200,7 +187,7 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
     assert_eq!(events.next().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
     let fake = Fake::start().await;
     let client = connect(&fake).await;
@@ -212,8 +199,7 @@ async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
     .await;
     assert!(state.session_id() > Some(session));
 
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
+    let client = through(fake.proxy())
         .on_expiry(ExpiryPolicy::End)
         .connect()
         .await
@@ -309,12 +295,11 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
     assert_eq!(full.names("/"), ["a"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
     let fake = Fake::start().await;
     let timeout = Duration::from_secs(60);
-    let client = Client::builder(fake.address.to_string())
-        .unwrap()
+    let client = through(fake.proxy())
         .session_timeout(timeout)
         .start()
         .unwrap();
@@ -338,7 +323,7 @@ async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
     closing.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_is_no_option_is_refused() {
     assert!(Client::connect("").await.is_err());
     let builder = Client::builder("a")
@@ -347,7 +332,7 @@ async fn what_is_no_option_is_refused() {
     assert!(builder.connect().await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_of_the_users_own_carries_a_session() {
     let fake = Fake::start().await;
     let server = fake.clone();
@@ -405,12 +390,10 @@ async fn fs_c14_a_hostile_server_costs_a_connection() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn credentials_go_out_on_every_connection_and_are_not_shown() {
     let fake = Fake::start().await;
-    let builder = Client::builder(fake.address.to_string())
-        .unwrap()
-        .auth("digest", "bob:hunter2");
+    let builder = through(fake.proxy()).auth("digest", "bob:hunter2");
     assert!(!format!("{builder:?}").contains("hunter2"));
     let client = builder.connect().await.unwrap();
     client.add_auth("digest", "eve:hunter3").await.unwrap();
@@ -422,12 +405,12 @@ async fn credentials_go_out_on_every_connection_and_are_not_shown() {
     assert!(!shown.contains("hunter"), "{shown}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fs_c15_to_connect_with_refused_credentials_fails() {
     let fake = Fake::start().await;
     fake.refuse(Some((OpCode::AUTH, zk_client::ErrorCode::AUTH_FAILED)));
     for _ in 0..20 {
-        let builder = Client::builder(fake.address.to_string()).unwrap();
+        let builder = through(fake.proxy());
         let error = builder.auth("digest", "a:b").connect().await.unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
     }

@@ -1,16 +1,13 @@
 //! A session on connections with TLS.
 
 use testkit::fake::Fake;
-use testkit::gate;
 use testkit::tls::{Certificates, TlsFront};
 use testkit::wait::soon;
 use zk_client::{Client, CreateMode};
 
 #[tokio::test]
 async fn a_session_outlives_its_connections_with_tls() {
-    let Some(certificates) = gate::need("TLS", Certificates::new()) else {
-        return;
-    };
+    let certificates = Certificates::generate();
     let fake = Fake::start().await;
     let front = TlsFront::start(&certificates, &certificates.server(), fake.address).await;
     // The certificate is for the name, and for the address.

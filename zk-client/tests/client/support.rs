@@ -3,12 +3,22 @@
 use std::time::Duration;
 
 use testkit::fake::Fake;
-use zk_client::Client;
+use testkit::proxy::Proxy;
 use zk_client::retry::{BoundedExponentialBackoff, Retry};
+use zk_client::{Client, ClientBuilder};
 
-/// A connected client without retries.
+/// Returns a builder for a client behind an in-memory proxy, which works on the paused clock.
+pub(crate) fn through(proxy: Proxy) -> ClientBuilder {
+    let builder = Client::builder("in-memory").unwrap().seed(testkit::seed());
+    builder.connector(move |_| {
+        let proxy = proxy.clone();
+        async move { Ok(proxy.connect().await) }
+    })
+}
+
+/// Connects a client in memory.
 pub(crate) async fn connect(fake: &Fake) -> Client {
-    Client::connect(fake.address.to_string()).await.unwrap()
+    through(fake.proxy()).connect().await.unwrap()
 }
 
 /// A view that repeats what may be repeated, patiently.

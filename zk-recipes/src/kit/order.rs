@@ -610,6 +610,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(testkit::scaled(64, 256)))]
+
         /// What the queue shows of a contender is what that one finds.
         #[test]
         fn a_queue_is_seen_alike_by_all(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {

@@ -234,3 +234,11 @@ impl ServerConfig {
         }
     }
 }
+
+/// The engine settings of a standalone server, for tests that drive the engine directly.
+#[cfg(feature = "unstable-internals")]
+impl From<&ServerConfig> for EngineConfig {
+    fn from(config: &ServerConfig) -> Self {
+        config.engine(Some(Secret::default()), 0)
+    }
+}

@@ -297,7 +297,7 @@ fn serve(database: Database, asks: &[Ask], extended_types: bool, enforce_quota: 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(200, 1000), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn every_log_that_decodes_is_applied_and_served_from(

@@ -95,6 +95,7 @@ fn crowd(harness: &mut Harness, sessions: usize) -> Vec<Client> {
 }
 
 #[test]
+#[ignore = "slow: 15,000 sessions"]
 fn sessions_that_end_together_let_others_in_between() {
     const SESSIONS: usize = 15_000;
     let mut harness = Harness::new(config());

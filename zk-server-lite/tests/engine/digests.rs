@@ -62,7 +62,7 @@ fn run(steps: &[(Step, Pace)]) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(60, 300), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn each_transaction_says_what_the_tree_is_after_it(steps in prop::collection::vec((step(), pace()), 1..80)) {

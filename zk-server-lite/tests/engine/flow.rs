@@ -421,7 +421,7 @@ impl Driven {
 #[test]
 fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
     const REQUESTS: i32 = 300;
-    for seed in 0..200 {
+    for seed in 0..testkit::scaled(30, 200) {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut harness = Harness::new(EngineConfig {
             max_unsent: 20_000,

@@ -267,6 +267,7 @@ fn fs_m7_a_request_that_stands_for_more_than_a_log_takes_is_refused_whole() {
 }
 
 #[test]
+#[ignore = "slow: 40,000 ACL entries"]
 fn fs_m7_operations_that_each_look_through_a_long_list_are_refused_before_they_take_long() {
     let mut harness = Harness::new(config());
     let (mut client, mut other) = (harness.connect(), harness.connect());

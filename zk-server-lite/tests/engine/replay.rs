@@ -341,7 +341,7 @@ fn how_late_and_how_slow_does_not_matter(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(40, 200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn a_fuzzy_snapshot_and_the_log_lead_to_the_tree_that_served(steps in prop::collection::vec(step(), 1..50)) {

@@ -161,7 +161,9 @@ fn fs_d5_a_flipped_bit_or_a_cut_of_the_newest_snapshot_never_yields_other_data()
             flipped[bit / 8] ^= 1 << (bit % 8);
             flipped
         });
-        for (case, damaged) in cuts.chain(flips).enumerate() {
+        // A stride of 7 reaches every bit position.
+        let stride = testkit::scaled(7, 1);
+        for (case, damaged) in cuts.chain(flips).enumerate().step_by(stride) {
             disk.put(&path, &damaged);
             let (recovered, model) = recover_model(&disk)
                 .unwrap_or_else(|error| panic!("{compression:?} {case}: {error}"));
@@ -171,9 +173,9 @@ fn fs_d5_a_flipped_bit_or_a_cut_of_the_newest_snapshot_never_yields_other_data()
         }
         // A gzip header has bits that mean nothing; every cut but that of an unread trailer, and every other flip, is seen.
         assert!(
-            fell_back >= bytes.len() * 8,
+            fell_back >= bytes.len() * 8 / stride,
             "{compression:?}: {fell_back} of {}",
-            bytes.len() * 9
+            bytes.len() * 9 / stride
         );
         // Without an older one there is nothing to fall back to, and the server does not start empty.
         disk.put(&path, &bytes[..bytes.len() - 1]);

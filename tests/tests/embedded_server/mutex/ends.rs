@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
+use testkit::proxy::Proxy;
 use testkit::wait::{eventually, soon};
+use tests::backend::Connect as _;
 use tests::recipe_fixture::{paths, until_state};
-use tests::simulated::{Simulated, Wire};
+use tests::simulated::Simulated;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
@@ -23,7 +25,7 @@ type Wait = (
 );
 
 struct Scene {
-    wire: Wire,
+    wire: Proxy,
     client: Client,
     /// Holds what the others wait for.
     _holder: Guard,
@@ -32,8 +34,8 @@ struct Scene {
 impl Scene {
     async fn new() -> Self {
         let server = Simulated::start(Duration::from_millis(100));
-        let wire = server.wire();
-        let holder = server.wire().client(TIMEOUT).await;
+        let wire = server.proxy();
+        let holder = server.proxy().client(TIMEOUT).await;
         Self {
             client: wire.client(TIMEOUT).await,
             wire,
@@ -271,7 +273,7 @@ async fn what_is_dropped_in_an_outage_is_gone_with_its_session() {
     };
     let server = Simulated::start(Duration::from_millis(100));
     let before = tasks();
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
     let mutex = super::mutex(&client);
     let guard = mutex.acquire().await.unwrap();

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use testkit::log::{Level, Log};
+use tests::backend::Connect as _;
 use tests::recipe_fixture::{paths, until_state};
 use tests::simulated::Simulated;
 use tokio::time::Instant;
@@ -26,7 +27,7 @@ async fn attempt(mutex: &InterProcessMutex, limit: Duration) -> (bool, Duration)
 #[tokio::test(start_paused = true)]
 async fn requests_take_no_time_from_the_limit_and_waiting_does() {
     let server = Simulated::start(Duration::from_millis(100));
-    let (wire, other) = (server.wire(), server.wire().client(TIMEOUT).await);
+    let (wire, other) = (server.proxy(), server.proxy().client(TIMEOUT).await);
     let client = wire.client(TIMEOUT).await;
     let (mutex, other) = (super::mutex(&client), super::mutex(&other));
     wire.latency(LATENCY);
@@ -58,7 +59,7 @@ async fn requests_take_no_time_from_the_limit_and_waiting_does() {
 #[tokio::test(start_paused = true)]
 async fn time_without_a_connection_counts_and_silence_has_an_end() {
     let server = Simulated::start(Duration::from_millis(100));
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
     let mutex = super::mutex(&client);
     drop(mutex.acquire().await.unwrap());
@@ -87,7 +88,7 @@ async fn time_without_a_connection_counts_and_silence_has_an_end() {
 #[tokio::test(start_paused = true)]
 async fn questions_end_with_the_search_for_a_server() {
     let server = Simulated::start(Duration::from_millis(100));
-    let wire = server.wire();
+    let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
     let mutex = super::mutex(&client);
     wire.silence(true);
@@ -107,8 +108,8 @@ async fn waiting_for_the_own_client_is_logged_once() {
     let (log, _guard) = Log::at(Level::WARN);
     let server = Simulated::start(Duration::from_millis(100));
     let (client, other) = (
-        server.wire().client(TIMEOUT).await,
-        server.wire().client(TIMEOUT).await,
+        server.proxy().client(TIMEOUT).await,
+        server.proxy().client(TIMEOUT).await,
     );
     let warnings = || log.lines_with("the same client holds");
     let held = super::mutex(&client).acquire().await.unwrap();

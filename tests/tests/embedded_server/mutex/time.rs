@@ -4,9 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::is_pending;
+use testkit::proxy::Proxy;
 use testkit::wait::{eventually, soon};
+use tests::backend::Connect as _;
 use tests::recipe_fixture::until_state;
-use tests::simulated::{Simulated, Wire};
+use tests::simulated::Simulated;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopWhen};
@@ -17,8 +19,8 @@ const TICK: Duration = Duration::from_millis(100);
 const GRAIN: Duration = Duration::from_millis(2);
 
 /// A holder and its wire.
-async fn holder(server: &Simulated) -> (Wire, Client, Guard) {
-    let wire = server.wire();
+async fn holder(server: &Simulated) -> (Proxy, Client, Guard) {
+    let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     let guard = super::mutex(&client).acquire().await.unwrap();
@@ -268,7 +270,7 @@ async fn overlap(when: StopWhen, seed: u64) -> Duration {
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..3 {
         let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
-        let wire = server.wire();
+        let wire = server.proxy();
         wire.latency(Duration::from_millis(random.u64(1..50)));
         let mutex = super::mutex(&wire.client(TIMEOUT).await);
         tasks.spawn(async move {
@@ -292,10 +294,14 @@ async fn overlap(when: StopWhen, seed: u64) -> Duration {
             }
         });
     }
-    tokio::time::sleep(Duration::from_secs(3_600)).await;
+    tokio::time::sleep(crate::storm::run_time()).await;
     tasks.shutdown().await;
     let mut shifts = std::mem::take(&mut *shifts.lock().unwrap());
-    assert!(shifts.len() > 100, "{} shifts; seed {seed}", shifts.len());
+    assert!(
+        shifts.len() > testkit::scaled(10, 100),
+        "{} shifts; seed {seed}",
+        shifts.len()
+    );
     shifts.sort();
     let mut together = Duration::ZERO;
     let mut busy_until = shifts[0].0;
@@ -321,7 +327,7 @@ async fn two_are_never_at_work_unless_they_ask_for_it() {
     );
     // What the last moment is for; and the proof that this test can fail.
     assert!(
-        overlap(StopWhen::Lost, seed).await > TIMEOUT / 3,
+        overlap(StopWhen::Lost, seed).await > testkit::scaled(Duration::ZERO, TIMEOUT / 3),
         "seed {seed}"
     );
 }

@@ -436,7 +436,7 @@ fn nodes(tree: &Tree) -> Vec<Known> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(200, 1000), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn a_mirror_ends_equal_to_the_server_whatever_happens(

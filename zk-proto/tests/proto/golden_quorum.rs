@@ -1,10 +1,5 @@
 //! What members of ensembles of Apache ZooKeeper 3.8.0 and 3.9.5 said to each other must decode to its known meaning and encode back to the
 //! same bytes. `tests/data/golden-quorum.jsonl` holds one frame a line, with its meaning.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test ends where its data is not what it must be"
-)]
-
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value, json};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
@@ -13,7 +8,7 @@ use zk_proto::quorum::*;
 use zk_proto::txn::{AclEntry, NodeEntry, SessionEntry, decode_txn, encode_txn};
 use zk_proto::{OpCode, Zxid};
 
-const FRAMES: &str = include_str!("data/golden-quorum.jsonl");
+const FRAMES: &str = include_str!("../data/golden-quorum.jsonl");
 
 fn unhex(text: &str) -> Bytes {
     (0..text.len())

@@ -118,12 +118,12 @@ async fn the_exit_status_tells_whether_a_start_can_help() -> Result<(), Failure>
 /// Whoever changes one of the two changes both.
 #[test]
 fn the_page_of_the_recipes_shows_this_service() {
-    let page: String = include_str!("../../zk-recipes/src/lib.rs")
+    let page: String = include_str!("../../../zk-recipes/src/lib.rs")
         .lines()
         .filter_map(|line| line.strip_prefix("//!"))
         .map(|line| format!("{}\n", line.strip_prefix(' ').unwrap_or(line)))
         .collect();
-    let program = include_str!("../src/bin/service.rs");
+    let program = include_str!("../../src/bin/service.rs");
     let start = program.find("/// Runs the job whenever").expect("`serve`");
     let end = program.find("/// The job.").expect("the end of `serve`");
     let shown = program[start..end].trim_end();

@@ -1,17 +1,12 @@
 //! Frames captured from Apache ZooKeeper 3.8.0 and 3.9.3 must decode to their known meaning and encode back to the same
 //! bytes. `tests/data/golden-frames.jsonl` holds one frame a line, with its meaning.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test ends where its data is not what it must be"
-)]
-
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value, json};
 use zk_proto::jute::{Decode, Encode, Reader, Ustring};
 use zk_proto::session::*;
 use zk_proto::{Acl, OpCode, Stat};
 
-const FRAMES: &str = include_str!("data/golden-frames.jsonl");
+const FRAMES: &str = include_str!("../data/golden-frames.jsonl");
 
 /// Frames that servers answered with MARSHALLINGERROR because their bytes or their operations do not fit: the codec must
 /// refuse these. The others of that name are well formed and refused for what they say (a null path, a bad mode).

@@ -1,12 +1,7 @@
 //! Replays the fuzz corpus as an ordinary test, and each of its inputs cut short at every byte and with every bit
 //! flipped.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test ends where its data is not what it must be"
-)]
-
-#[path = "support/entry_points.rs"]
+#[path = "../support/entry_points.rs"]
 mod entry_points;
 
 use std::path::Path;

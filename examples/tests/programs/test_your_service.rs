@@ -172,7 +172,7 @@ async fn an_hour_passes_in_no_time() -> Result<(), Box<dyn std::error::Error>> {
 #[test]
 fn the_page_shows_these_tests() {
     let (page, here) = (
-        include_str!("../../docs/test-your-service.md"),
+        include_str!("../../../docs/test-your-service.md"),
         include_str!("test_your_service.rs"),
     );
     let shown: Vec<_> = page
@@ -189,8 +189,8 @@ fn the_page_shows_these_tests() {
 /// As the README prints it, the program compiles.
 #[test]
 fn the_readme_shows_the_program_that_is_built() {
-    let readme = include_str!("../../README.md");
-    let program = include_str!("../src/bin/report.rs");
+    let readme = include_str!("../../../README.md");
+    let program = include_str!("../../src/bin/report.rs");
     let program = &program[program.find("use ").unwrap_or_default()..];
     assert!(readme.contains(program), "{program}");
 }

@@ -1,0 +1,26 @@
+//! Logging for the examples.
+
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+/// Logs to standard error as `RUST_LOG` selects, for example `zk_client=debug`. The default is
+/// errors only.
+///
+/// This uses [`Targets`] because `EnvFilter` would add a regex engine to the build.
+pub fn init() {
+    let errors = || Targets::new().with_default(Level::ERROR);
+    let filter = match std::env::var("RUST_LOG").map(|text| text.parse()) {
+        Ok(Ok(filter)) => filter,
+        Ok(Err(error)) => {
+            eprintln!("ignoring invalid RUST_LOG: {error}");
+            errors()
+        }
+        Err(_) => errors(),
+    };
+    let output = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    tracing_subscriber::registry()
+        .with(output)
+        .with(filter)
+        .init();
+}

@@ -1,0 +1,83 @@
+//! The servers of an ensemble.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::{Server, failed, reserve_port};
+use crate::options::Options;
+
+/// [`Server`]s that are configured as one ensemble. The caller starts each of them.
+#[derive(Debug)]
+pub struct Cluster {
+    /// Voters, then observers. A member's server id is its index plus one.
+    pub members: Vec<Server>,
+    /// The quorum and election addresses of each member.
+    peer_addrs: Vec<[SocketAddr; 2]>,
+    voters: usize,
+}
+
+impl Cluster {
+    /// Prepares the members in `directory/1`, `directory/2` and so on.
+    ///
+    /// # Errors
+    /// If a directory cannot be written or a port cannot be reserved.
+    pub fn new(
+        options: &Options,
+        directory: &Path,
+        voters: usize,
+        observers: usize,
+    ) -> Result<Self, String> {
+        let size = voters + observers;
+        let mut cluster = Self {
+            members: Vec::new(),
+            peer_addrs: Vec::new(),
+            voters,
+        };
+        for sid in (1..=size).map(|sid| sid.to_string()) {
+            let member = Server::new(options, &directory.join(&sid))?;
+            let myid = member.data_dir().join("myid");
+            fs::write(&myid, sid).map_err(failed("write", &myid))?;
+            cluster.members.push(member);
+            cluster.peer_addrs.push([reserve_port()?, reserve_port()?]);
+        }
+        for from in 0..size {
+            for to in 0..size {
+                cluster.route(from, to, cluster.peer_addrs[to]);
+            }
+        }
+        Ok(cluster)
+    }
+
+    /// Returns the quorum and election addresses that a member listens on.
+    #[must_use]
+    pub fn peer_addrs(&self, member: usize) -> [SocketAddr; 2] {
+        self.peer_addrs[member]
+    }
+
+    /// Makes `from` reach `to` at these quorum and election addresses, such as those of
+    /// [proxies](crate::proxy), from its next start on.
+    pub fn route(&mut self, from: usize, to: usize, [quorum, election]: [SocketAddr; 2]) {
+        let role = match to < self.voters {
+            true => "participant",
+            false => "observer",
+        };
+        let clients = self.members[to].addr();
+        let line = format!("{quorum}:{}:{role};{clients}", election.port());
+        let options = &mut self.members[from].options;
+        options.put(&format!("server.{}", to + 1), line);
+    }
+
+    /// Returns the client addresses of all members.
+    #[must_use]
+    pub fn addrs(&self) -> Vec<SocketAddr> {
+        self.members.iter().map(Server::addr).collect()
+    }
+
+    /// Returns the client addresses as a connect string.
+    #[must_use]
+    pub fn connect_string(&self) -> String {
+        let addrs: Vec<_> = self.addrs().iter().map(ToString::to_string).collect();
+        addrs.join(",")
+    }
+}

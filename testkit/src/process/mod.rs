@@ -1,0 +1,390 @@
+//! Runs `zk-server` and Apache ZooKeeper as child processes, standalone or as a [`Cluster`].
+//!
+//! ```no_run
+//! use testkit::apache::Distribution;
+//! use testkit::options::Options;
+//! use testkit::process::Server;
+//!
+//! let directory = tempfile::tempdir().unwrap();
+//! let apache = Distribution::debian()?.program();
+//! let mut server = Server::start(&apache, &Options::default(), directory.path())?;
+//! server.kill();
+//! server.restart(&apache)?; // same data, same port
+//! # Ok::<(), String>(())
+//! ```
+
+mod cluster;
+mod signals;
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+pub use nix::sys::signal::Signal;
+
+pub use self::cluster::Cluster;
+pub use self::signals::{send_signal, unignore_signals};
+use crate::options::Options;
+use crate::ports::lasting_port;
+use crate::raw::is_serving;
+use crate::wait::{self, wait_until};
+
+/// A JVM starts in about a second on an idle machine, and can take many on a busy one.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How much of a server's log an error message includes.
+const LOG_TAIL_BYTES: usize = 10_000;
+
+/// Settings that Apache ZooKeeper reads only as system properties. `zk-server` reads them from
+/// `zoo.cfg`.
+const SYSTEM_PROPERTIES: [&str; 5] = [
+    "znode.container.checkIntervalMs",
+    "znode.container.maxPerMinute",
+    "znode.container.maxNeverUsedIntervalMs",
+    "jute.maxbuffer",
+    "readonlymode.enabled",
+];
+
+/// A server implementation.
+#[derive(Debug, Clone)]
+pub enum Program {
+    /// The `zk-server` binary at this path.
+    Ours(PathBuf),
+    /// Apache ZooKeeper. See [`Distribution::program`](crate::apache::Distribution::program).
+    Apache {
+        /// The `java` binary.
+        java: PathBuf,
+        /// JVM options, including the class path.
+        options: Vec<OsString>,
+    },
+}
+
+impl Program {
+    /// Returns the `zk-server` that was built together with the running test or binary.
+    ///
+    /// # Errors
+    /// If it has not been built.
+    pub fn built() -> Result<Self, String> {
+        let this = std::env::current_exe().map_err(|error| error.to_string())?;
+        let mut directories = this.ancestors().skip(1);
+        // Test binaries are one level below the other binaries.
+        let directory = directories.find(|directory| !directory.ends_with("deps"));
+        let path = directory.unwrap_or(&this).join("zk-server");
+        if !path.is_file() {
+            return Err(format!(
+                "{} not found; run `cargo build --workspace --bins` with the same profile",
+                path.display()
+            ));
+        }
+        Ok(Self::Ours(path))
+    }
+}
+
+/// A server's directory, port and configuration, and the process that currently runs on them.
+///
+/// The directory holds `zoo.cfg`, `data/`, and `server.log` with the output of every process so
+/// far. Any [`Program`] can run on it. Dropping the value kills the process and keeps the files.
+#[derive(Debug)]
+pub struct Server {
+    /// Written to `zoo.cfg` before each start, after the data directory and client address.
+    pub options: Options,
+    directory: PathBuf,
+    addr: SocketAddr,
+    child: Option<Child>,
+    /// Where the latest process's output starts in `server.log`.
+    log_offset: u64,
+}
+
+impl Server {
+    /// Creates the directory and reserves a loopback port, without starting a process.
+    ///
+    /// # Errors
+    /// If either fails.
+    pub fn new(options: &Options, directory: &Path) -> Result<Self, String> {
+        let server = Self {
+            options: options.clone(),
+            directory: directory.to_owned(),
+            addr: reserve_port()?,
+            child: None,
+            log_offset: 0,
+        };
+        let data = server.data_dir();
+        fs::create_dir_all(&data).map_err(failed("create", &data))?;
+        Ok(server)
+    }
+
+    /// Starts a standalone server and blocks until it serves.
+    ///
+    /// # Errors
+    /// As for [`new`](Self::new) and [`restart`](Self::restart).
+    pub fn start(program: &Program, options: &Options, directory: &Path) -> Result<Self, String> {
+        let mut server = Self::new(options, directory)?;
+        server.restart(program)?;
+        Ok(server)
+    }
+
+    /// Kills the current process, if any, starts `program` and blocks until it serves.
+    ///
+    /// # Errors
+    /// If it cannot be spawned, exits, or does not serve within a minute.
+    pub fn restart(&mut self, program: &Program) -> Result<(), String> {
+        self.kill();
+        self.spawn(self.command(program)?)?;
+        self.wait_until_serving()
+    }
+
+    /// Writes `zoo.cfg` and returns its path, for a server that runs in the test's own process.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write_config(&self) -> Result<PathBuf, String> {
+        write_config(&self.directory, self.addr, self.options.iter())
+    }
+
+    /// Writes `zoo.cfg` and returns the command that runs `program` with it. Callers can add to
+    /// the command before passing it to [`spawn`](Self::spawn).
+    ///
+    /// # Errors
+    /// If the directory cannot be prepared.
+    pub fn command(&self, program: &Program) -> Result<Command, String> {
+        match program {
+            Program::Ours(path) => {
+                let mut command = Command::new(path);
+                command.arg(self.write_config()?);
+                Ok(command)
+            }
+            Program::Apache { java, options } => {
+                let logs = self.data_dir().join("version-2");
+                remove_empty_logs(&logs).map_err(failed("remove empty logs from", &logs))?;
+                let config = write_apache_config(&self.directory, self.addr, &self.options)?;
+                let mut command = Command::new(java);
+                command
+                    .args(options)
+                    .args(system_properties(&self.options))
+                    .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
+                    .arg(config);
+                Ok(command)
+            }
+        }
+    }
+
+    /// Kills the current process, if any, and spawns `command` without waiting for it to serve.
+    ///
+    /// # Errors
+    /// If the log cannot be opened or the process cannot be spawned.
+    pub fn spawn(&mut self, mut command: Command) -> Result<(), String> {
+        self.kill();
+        unignore_signals();
+        let path = self.directory.join("server.log");
+        let log = File::options().create(true).append(true).open(&path);
+        let log = log.map_err(failed("open", &path))?;
+        self.log_offset = log.metadata().map_err(failed("stat", &path))?.len();
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().map_err(failed("open", &path))?)
+            .stderr(log);
+        let child = command.spawn();
+        self.child = Some(child.map_err(failed("spawn", command.get_program().as_ref()))?);
+        Ok(())
+    }
+
+    /// Blocks until `srvr` reports a mode.
+    ///
+    /// # Errors
+    /// If the process exits or does not serve within a minute. The error includes its log.
+    pub fn wait_until_serving(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while !is_serving(self.addr) {
+            if let Some(status) = self.exit_status() {
+                return Err(format!("server exited with {status}:\n{}", self.log_tail()));
+            }
+            if Instant::now() >= deadline {
+                let log = self.log_tail();
+                return Err(format!(
+                    "server not serving after {START_TIMEOUT:?}:\n{log}"
+                ));
+            }
+            wait::pause();
+        }
+        Ok(())
+    }
+
+    /// Returns the client address.
+    #[must_use]
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Returns the `dataDir`.
+    #[must_use]
+    pub fn data_dir(&self) -> PathBuf {
+        self.directory.join("data")
+    }
+
+    /// Returns the process id; `None` before the first spawn and after [`kill`](Self::kill).
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
+    /// Returns the exit status if the process has exited by itself.
+    ///
+    /// # Panics
+    /// If `waitpid` fails.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.as_mut()?.try_wait().expect("waitpid")
+    }
+
+    /// Blocks until the process exits.
+    ///
+    /// # Panics
+    /// If it does not exit in time.
+    #[track_caller]
+    pub fn wait(&mut self) -> ExitStatus {
+        wait_until("the server exits", || self.exit_status().is_some());
+        self.exit_status().expect("it has exited")
+    }
+
+    /// Sends SIGKILL and reaps the process. Does nothing if there is none.
+    ///
+    /// # Panics
+    /// If `kill` or `waitpid` fails, which they do not for a child that has already exited.
+    pub fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            child.kill().expect("kill");
+            child.wait().expect("waitpid");
+        }
+    }
+
+    /// Sends a signal to the process.
+    ///
+    /// # Panics
+    /// If there is none.
+    #[track_caller]
+    pub fn signal(&self, signal: Signal) {
+        send_signal(self.pid().expect("the server is running"), signal);
+    }
+
+    /// Sends SIGSTOP and blocks until every thread has stopped; until then the server may still
+    /// process requests.
+    ///
+    /// # Panics
+    /// If there is no process.
+    #[track_caller]
+    pub fn pause(&self) {
+        let pid = self.pid().expect("the server is running");
+        send_signal(pid, Signal::SIGSTOP);
+        wait_until("all threads have stopped", || signals::is_stopped(pid));
+    }
+
+    /// Sends SIGCONT.
+    ///
+    /// # Panics
+    /// If there is no process.
+    #[track_caller]
+    pub fn resume(&self) {
+        self.signal(Signal::SIGCONT);
+    }
+
+    /// Returns the standard output and standard error of the latest process.
+    ///
+    /// # Panics
+    /// If none was spawned.
+    #[must_use]
+    pub fn log(&self) -> String {
+        self.read_log(u64::MAX)
+    }
+
+    /// Returns the end of the [`log`](Self::log), for error messages.
+    ///
+    /// # Panics
+    /// If no process was spawned.
+    #[must_use]
+    pub fn log_tail(&self) -> String {
+        self.read_log(LOG_TAIL_BYTES as u64)
+    }
+
+    fn read_log(&self, max_bytes: u64) -> String {
+        let mut bytes = Vec::new();
+        let read = File::open(self.directory.join("server.log")).and_then(|mut log| {
+            let start = log.metadata()?.len().saturating_sub(max_bytes);
+            log.seek(io::SeekFrom::Start(start.max(self.log_offset)))?;
+            log.read_to_end(&mut bytes)
+        });
+        read.expect("server.log is readable");
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn reserve_port() -> Result<SocketAddr, String> {
+    lasting_port().map_err(|error| format!("failed to reserve a port: {error}"))
+}
+
+fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> String + 'a {
+    move |error| format!("failed to {action} {}: {error}", path.display())
+}
+
+fn write_config<'a>(
+    directory: &Path,
+    addr: SocketAddr,
+    settings: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<PathBuf, String> {
+    let mut text = format!(
+        "dataDir={}\nclientPortAddress={}\nclientPort={}\nadmin.enableServer=false\n",
+        directory.join("data").display(),
+        addr.ip(),
+        addr.port(),
+    );
+    for (key, value) in settings {
+        writeln!(text, "{key}={value}").expect("writing to a String cannot fail");
+    }
+    let path = directory.join("zoo.cfg");
+    fs::write(&path, text).map_err(failed("write", &path))?;
+    Ok(path)
+}
+
+/// Writes a `zoo.cfg` without the [`system_properties`].
+pub(crate) fn write_apache_config(
+    directory: &Path,
+    addr: SocketAddr,
+    options: &Options,
+) -> Result<PathBuf, String> {
+    let is_in_file = |(key, _): &(&str, &str)| !SYSTEM_PROPERTIES.contains(key);
+    write_config(directory, addr, options.iter().filter(is_in_file))
+}
+
+/// Returns the `-D` arguments for the options that Apache ZooKeeper does not read from `zoo.cfg`.
+pub(crate) fn system_properties(options: &Options) -> impl Iterator<Item = String> {
+    let properties = options.iter();
+    properties
+        .filter(|(key, _)| SYSTEM_PROPERTIES.contains(key))
+        .chain([("zookeeper.jmx.log4j.disable", "true")])
+        .map(|(key, value)| format!("-D{key}={value}"))
+}
+
+/// Apache ZooKeeper leaves an empty log behind if it is killed just after creating one, and then
+/// refuses to start (ZOOKEEPER-2332). Nothing in that log was acknowledged.
+fn remove_empty_logs(directory: &Path) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    for file in fs::read_dir(directory)? {
+        let file = file?;
+        let is_log = file.file_name().to_string_lossy().starts_with("log.");
+        if is_log && file.metadata()?.len() == 0 {
+            fs::remove_file(file.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! Signals for child processes.
+
+use std::sync::Once;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Sends a signal to a process.
+///
+/// # Panics
+/// If the process does not exist.
+#[track_caller]
+pub fn send_signal(pid: u32, signal: Signal) {
+    if let Err(error) = kill(Pid::from_raw(pid.cast_signed()), signal) {
+        panic!("failed to send {signal} to process {pid}: {error}");
+    }
+}
+
+/// Makes child processes start with the default action for SIGHUP, SIGINT, SIGQUIT and SIGTERM.
+///
+/// `nohup` and a script's `&` start the tests with some of these ignored. Children would inherit
+/// that, and a test that interrupts one would hang. `exec` resets handled signals, so this replaces
+/// each ignored signal with a handler that does nothing.
+///
+/// # Panics
+/// If a handler cannot be installed.
+pub fn unignore_signals() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        // Without procfs, no signal is known to be ignored.
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let Some(mask) = status.lines().find_map(|line| line.strip_prefix("SigIgn:")) else {
+            return;
+        };
+        let mask = u128::from_str_radix(mask.trim(), 16).expect("SigIgn is hexadecimal");
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_io().build().expect("a runtime");
+        for kind in [
+            SignalKind::hangup(),
+            SignalKind::interrupt(),
+            SignalKind::quit(),
+            SignalKind::terminate(),
+        ] {
+            if mask >> (kind.as_raw_value() - 1) & 1 == 1 {
+                let _context = runtime.enter();
+                // The handler outlives the stream and the runtime.
+                drop(signal(kind).expect("a signal handler"));
+            }
+        }
+        // A plain drop panics if the caller is itself on a runtime.
+        runtime.shutdown_background();
+    });
+}
+
+/// Returns whether no thread of the process can run. Always true without procfs.
+pub(super) fn is_stopped(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads.into_iter().flatten().flatten().all(|thread| {
+        // A thread that has just exited has no file. The state follows the parenthesised name.
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        let state = stat.rsplit_once(") ");
+        state.is_none_or(|(_, state)| state.starts_with(['T', 'Z']))
+    })
+}

@@ -1,0 +1,419 @@
+//! A fault-injecting relay, over TCP or in memory.
+//!
+//! The proxy decodes the client protocol's frames, so a fault can target a byte, the n-th request
+//! with an opcode, or its reply. Anything that is not a frame, such as a four-letter word, passes
+//! through unchanged. Faults apply to all connections of a [`Proxy`]; those that wait for a
+//! trigger fire once.
+//!
+//! | method | what the client sees |
+//! |---|---|
+//! | [`hold`](Proxy::hold) | one direction stalls; the connection stays open |
+//! | [`silence`](Proxy::silence) | a partition: no bytes, no FIN and no new connection get through |
+//! | [`strand`](Proxy::strand) | open connections stall forever; new ones work |
+//! | [`delay`](Proxy::delay), [`latency`](Proxy::latency) | bytes arrive late, in order |
+//! | [`cut`](Proxy::cut), [`reset`](Proxy::reset) | every connection closes, with FIN or RST |
+//! | [`cut_after`](Proxy::cut_after) | the connection closes at a given byte |
+//! | [`cut_after_frames`](Proxy::cut_after_frames) | it closes after some replies and events |
+//! | [`cut_at_request`](Proxy::cut_at_request) | it closes before or after a request is applied |
+//! | [`swallow_reply`](Proxy::swallow_reply) | a request is applied and its reply is lost |
+//! | [`pretend_read_only`](Proxy::pretend_read_only) | a server in read-only mode |
+//! | [`pretend_old`](Proxy::pretend_old) | a server older than 3.6, without persistent watches |
+//! | [`grant`](Proxy::grant) | a server that negotiates a different session timeout |
+//! | [`refuse`](Proxy::refuse) | connections are accepted and closed at once |
+
+mod relay;
+
+use std::fmt;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::io::DuplexStream;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use zk_proto::OpCode;
+
+use self::relay::{Connection, Stream};
+
+/// Capacity of each direction of an in-memory connection.
+pub const DUPLEX_BYTES: usize = 1 << 20;
+
+/// One direction of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    /// From the client to the server.
+    ToServer,
+    /// From the server to the client.
+    ToClient,
+}
+
+/// Whether the request that triggers [`Proxy::cut_at_request`] reaches the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// The connection closes before the request is forwarded.
+    Withheld,
+    /// The request is applied, and the connection closes in place of the reply.
+    Delivered,
+}
+
+/// A handle to the relay. Dropping the last clone closes every connection.
+#[derive(Debug, Clone)]
+pub struct Proxy(Arc<Handle>);
+
+#[derive(Debug)]
+struct Handle {
+    shared: Arc<Shared>,
+    listener: Option<(SocketAddr, JoinHandle<()>)>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    /// Whether connections carry the client protocol.
+    framed: bool,
+    control: watch::Sender<Control>,
+    faults: Mutex<Faults>,
+}
+
+#[derive(Clone)]
+enum Upstream {
+    Tcp(SocketAddr),
+    Memory(Arc<dyn Fn() -> DuplexStream + Send + Sync>),
+}
+
+impl fmt::Debug for Upstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(addr) => addr.fmt(f),
+            Self::Memory(_) => f.write_str("in memory"),
+        }
+    }
+}
+
+/// Conditions that last until they are changed. Arrays are indexed by [`Direction`].
+#[derive(Debug, Clone)]
+struct Control {
+    upstream: Upstream,
+    held: [bool; 2],
+    silent: bool,
+    delay: [Duration; 2],
+    /// Incrementing this closes all open connections.
+    generation: u64,
+    reset: bool,
+    refuse: bool,
+    read_only: bool,
+    old: bool,
+    granted: Option<Duration>,
+    /// Connections up to this number forward nothing.
+    stranded: usize,
+}
+
+/// One-shot faults, and counters.
+#[derive(Debug, Default)]
+struct Faults {
+    bytes_left: [Option<usize>; 2],
+    frames_left: Option<usize>,
+    swallow: Vec<(OpCode, bool)>,
+    cut_at: Vec<(OpCode, usize, Reach)>,
+    hold_at: Vec<OpCode>,
+    accepted: usize,
+    open: usize,
+    requests: Vec<OpCode>,
+}
+
+impl Proxy {
+    /// Listens on a free loopback port and relays the client protocol to `upstream`.
+    ///
+    /// # Errors
+    /// If no port is available.
+    ///
+    /// # Cancellation
+    /// Cancel safe.
+    pub async fn start(upstream: SocketAddr) -> io::Result<Self> {
+        Self::listen(Shared::new(Upstream::Tcp(upstream), true)).await
+    }
+
+    /// Like [`start`](Self::start), for other protocols, such as those between ensemble members.
+    /// Faults that target frames never fire.
+    ///
+    /// # Errors
+    /// If no port is available.
+    ///
+    /// # Cancellation
+    /// Cancel safe.
+    pub async fn start_unframed(upstream: SocketAddr) -> io::Result<Self> {
+        Self::listen(Shared::new(Upstream::Tcp(upstream), false)).await
+    }
+
+    /// Creates a proxy without sockets, which works on tokio's paused clock. `dial` opens a
+    /// connection to the server, and clients call [`connect`](Self::connect).
+    pub fn in_memory(dial: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Self {
+        Self(Arc::new(Handle {
+            shared: Shared::new(Upstream::Memory(Arc::new(dial)), true),
+            listener: None,
+        }))
+    }
+
+    async fn listen(shared: Arc<Shared>) -> io::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let addr = listener.local_addr()?;
+        let accepting = Arc::clone(&shared);
+        let acceptor = tokio::spawn(async move {
+            loop {
+                // The peer of a failed connection reconnects. Nagle's algorithm would change the
+                // timing between the two ends.
+                if let Ok((client, _)) = listener.accept().await
+                    && client.set_nodelay(true).is_ok()
+                {
+                    accepting.accept(client);
+                }
+            }
+        });
+        let listener = Some((addr, acceptor));
+        Ok(Self(Arc::new(Handle { shared, listener })))
+    }
+
+    /// Opens an in-memory connection through the proxy. Waits while it is [silent](Self::silence).
+    ///
+    /// # Cancellation
+    /// Cancel safe.
+    pub async fn connect(&self) -> DuplexStream {
+        self.0.shared.wait_for(|control| !control.silent).await;
+        let (client, relayed) = tokio::io::duplex(DUPLEX_BYTES);
+        self.0.shared.accept(relayed);
+        client
+    }
+
+    /// Returns whether the proxy has no TCP listener.
+    #[must_use]
+    pub fn is_in_memory(&self) -> bool {
+        self.0.listener.is_none()
+    }
+
+    /// Returns the address that clients connect to.
+    ///
+    /// # Panics
+    /// If the proxy is [in memory](Self::in_memory).
+    #[must_use]
+    #[track_caller]
+    pub fn addr(&self) -> SocketAddr {
+        let listener = self.0.listener.as_ref();
+        listener.expect("an in-memory proxy has no address").0
+    }
+
+    fn set(&self, change: impl FnOnce(&mut Control)) {
+        self.0.shared.control.send_modify(change);
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.0.shared.faults()
+    }
+
+    /// Sends new connections to another server.
+    pub fn set_upstream(&self, upstream: SocketAddr) {
+        self.set(|control| control.upstream = Upstream::Tcp(upstream));
+    }
+
+    /// Stalls one direction, or resumes it and forwards what was waiting.
+    pub fn hold(&self, direction: Direction, held: bool) {
+        self.set(|control| control.held[direction as usize] = held);
+    }
+
+    /// Stalls both directions and new connections, or resumes them.
+    pub fn silence(&self, silent: bool) {
+        self.set(|control| control.silent = silent);
+    }
+
+    /// Sets the latency of one direction.
+    pub fn delay(&self, direction: Direction, delay: Duration) {
+        self.set(|control| control.delay[direction as usize] = delay);
+    }
+
+    /// Sets the one-way latency of both directions.
+    pub fn latency(&self, latency: Duration) {
+        self.set(|control| control.delay = [latency; 2]);
+    }
+
+    /// Stalls the open connections forever, like a firewall that has lost their state.
+    pub fn strand(&self) {
+        let accepted = self.accepted();
+        self.set(|control| control.stranded = accepted);
+    }
+
+    /// Closes every connection with a FIN to both ends.
+    pub fn cut(&self) {
+        self.0.shared.close_all(false);
+    }
+
+    /// Closes every connection with a RST to both ends. In memory, this equals [`cut`](Self::cut).
+    pub fn reset(&self) {
+        self.0.shared.close_all(true);
+    }
+
+    /// Sets whether new connections are closed at once. Open ones are not affected.
+    pub fn refuse(&self, refuse: bool) {
+        self.set(|control| control.refuse = refuse);
+    }
+
+    /// Sets whether new connections see a read-only server, which rejects writes with
+    /// `NotReadOnly`.
+    pub fn pretend_read_only(&self, read_only: bool) {
+        self.set(|control| control.read_only = read_only);
+    }
+
+    /// Sets whether the opcodes added in ZooKeeper 3.6 reach the server as unknown ones.
+    pub fn pretend_old(&self, old: bool) {
+        self.set(|control| control.old = old);
+    }
+
+    /// Replaces the session timeout in connect requests.
+    pub fn grant(&self, timeout: Duration) {
+        self.set(|control| control.granted = Some(timeout));
+    }
+
+    /// Forwards `bytes` more bytes in one direction, and closes the connection at the next one.
+    pub fn cut_after(&self, direction: Direction, bytes: usize) {
+        self.faults().bytes_left[direction as usize] = Some(bytes);
+    }
+
+    /// Forwards `frames` more frames to the client, and closes the connection at the next one.
+    pub fn cut_after_frames(&self, frames: usize) {
+        self.faults().frames_left = Some(frames);
+    }
+
+    /// Closes the connection at the `nth` request with this opcode; 1 is the next one.
+    pub fn cut_at_request(&self, op: OpCode, nth: usize, reach: Reach) {
+        self.faults().cut_at.push((op, nth, reach));
+    }
+
+    /// [Holds](Self::hold) the direction to the server just before the next request with one of
+    /// these opcodes, so that the test does not race it.
+    pub fn hold_at_request(&self, ops: &[OpCode]) {
+        self.faults().hold_at = ops.to_vec();
+    }
+
+    /// Drops the reply to the next request with this opcode. With `then_cut`, also closes the
+    /// connection.
+    pub fn swallow_reply(&self, op: OpCode, then_cut: bool) {
+        self.faults().swallow.push((op, then_cut));
+    }
+
+    /// Returns the number of connections accepted so far.
+    #[must_use]
+    pub fn accepted(&self) -> usize {
+        self.faults().accepted
+    }
+
+    /// Returns the number of open connections.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        self.faults().open
+    }
+
+    /// Returns the opcodes of all requests so far, in order of arrival.
+    #[must_use]
+    pub fn requests(&self) -> Vec<OpCode> {
+        self.faults().requests.clone()
+    }
+
+    /// Clears all faults, except that stranded connections stay stranded.
+    pub fn heal(&self) {
+        {
+            let mut faults = self.faults();
+            faults.bytes_left = [None; 2];
+            faults.frames_left = None;
+            faults.swallow.clear();
+            faults.cut_at.clear();
+            faults.hold_at.clear();
+        }
+        self.set(|control| {
+            control.held = [false; 2];
+            control.silent = false;
+            control.delay = [Duration::ZERO; 2];
+            control.refuse = false;
+            control.read_only = false;
+            control.old = false;
+            control.granted = None;
+        });
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        if let Some((_, acceptor)) = &self.listener {
+            acceptor.abort();
+        }
+        self.shared.close_all(false);
+    }
+}
+
+impl Shared {
+    fn new(upstream: Upstream, framed: bool) -> Arc<Self> {
+        Arc::new(Self {
+            framed,
+            control: watch::Sender::new(Control {
+                upstream,
+                held: [false; 2],
+                silent: false,
+                delay: [Duration::ZERO; 2],
+                generation: 0,
+                reset: false,
+                refuse: false,
+                read_only: false,
+                old: false,
+                granted: None,
+                stranded: 0,
+            }),
+            faults: Mutex::default(),
+        })
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&Control) -> bool) {
+        let mut control = self.control.subscribe();
+        let reached = control.wait_for(condition).await;
+        drop(reached.expect("`self` owns the sender"));
+    }
+
+    fn close_all(&self, reset: bool) {
+        self.control.send_modify(|control| {
+            control.generation += 1;
+            control.reset = reset;
+        });
+    }
+
+    fn accept(self: &Arc<Self>, client: impl Stream) {
+        let control = self.control.borrow().clone();
+        let number = {
+            let mut faults = self.faults();
+            faults.accepted += 1;
+            if control.refuse {
+                return;
+            }
+            faults.open += 1;
+            faults.accepted
+        };
+        let shared = Arc::clone(self);
+        tokio::spawn(async move {
+            let connection = Connection::new(&shared, number, &control);
+            let is_cut = |now: &Control| now.generation != control.generation;
+            shared.wait_for(|now| !now.silent || is_cut(now)).await;
+            match &control.upstream {
+                Upstream::Memory(dial) => connection.relay(client, dial()).await,
+                // If the server is down, the client sees its connection close.
+                Upstream::Tcp(addr) => {
+                    if let Ok(server) = TcpStream::connect(addr).await
+                        && server.set_nodelay(true).is_ok()
+                    {
+                        connection.relay(client, server).await;
+                    }
+                }
+            }
+            shared.faults().open -= 1;
+        });
+    }
+}

@@ -1,0 +1,300 @@
+//! Forwards one connection, and applies the proxy's faults to it.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use zk_proto::frame::FrameDecoder;
+use zk_proto::jute::{Decode as _, Reader};
+use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, RequestHeader};
+use zk_proto::{ErrorCode, OpCode, Xid};
+
+use super::{Control, Direction, Reach, Shared};
+use crate::raw::{self, Body};
+
+/// Larger than any frame in a test, and smaller than any four-letter word read as a length.
+const MAX_FRAME_BYTES: usize = 64 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
+/// Chunks in flight per direction before the sender sees backpressure.
+const MAX_CHUNKS_IN_FLIGHT: usize = 256;
+
+const ADDED_IN_3_6: [OpCode; 3] = [OpCode::ADD_WATCH, OpCode::SET_WATCHES2, OpCode::MULTI_READ];
+const UNKNOWN_OP: OpCode = OpCode(12_345);
+
+/// The requests that a read-only server rejects (`ReadOnlyRequestProcessor`).
+const WRITES: [OpCode; 10] = [
+    OpCode::SYNC,
+    OpCode::CREATE,
+    OpCode::CREATE2,
+    OpCode::CREATE_TTL,
+    OpCode::CREATE_CONTAINER,
+    OpCode::DELETE,
+    OpCode::SET_DATA,
+    OpCode::SET_ACL,
+    OpCode::MULTI,
+    OpCode::CHECK,
+];
+
+/// One end of a relayed connection.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
+    /// Makes dropping the stream send RST instead of FIN, if the transport distinguishes them.
+    fn reset_on_drop(&self) {}
+}
+
+impl Stream for DuplexStream {}
+
+impl Stream for TcpStream {
+    fn reset_on_drop(&self) {
+        // Fails only if the connection is already closed.
+        drop(self.set_zero_linger());
+    }
+}
+
+/// What to do with a frame.
+enum Verdict {
+    /// Forward these bytes, which include the length prefix.
+    Forward(BytesMut),
+    Drop,
+    Close,
+}
+
+/// What to do with the reply to a request that triggered a fault.
+#[derive(Clone, Copy)]
+enum ReplyFault {
+    Drop,
+    Close,
+    NotReadOnly,
+}
+
+pub(super) struct Connection<'a> {
+    shared: &'a Shared,
+    /// Counts accepted connections, from 1.
+    number: usize,
+    generation: u64,
+    read_only: bool,
+    reply_faults: Mutex<Vec<(Xid, ReplyFault)>>,
+}
+
+impl<'a> Connection<'a> {
+    pub(super) fn new(shared: &'a Shared, number: usize, control: &Control) -> Self {
+        Self {
+            shared,
+            number,
+            generation: control.generation,
+            read_only: control.read_only,
+            reply_faults: Mutex::default(),
+        }
+    }
+
+    /// Runs until either end or a fault closes the connection.
+    pub(super) async fn relay(&self, mut client: impl Stream, mut server: impl Stream) {
+        let (from_client, to_client) = tokio::io::split(&mut client);
+        let (from_server, to_server) = tokio::io::split(&mut server);
+        let is_cut = |now: &Control| now.generation != self.generation;
+        let was_cut = tokio::select! {
+            biased;
+            () = self.shared.wait_for(is_cut) => true,
+            () = self.pump(Direction::ToServer, from_client, to_server) => false,
+            () = self.pump(Direction::ToClient, from_server, to_client) => false,
+        };
+        if was_cut && self.shared.control.borrow().reset {
+            client.reset_on_drop();
+            server.reset_on_drop();
+        }
+    }
+
+    /// Forwards one direction. Reading runs ahead of writing, so that a delay adds latency
+    /// without limiting throughput.
+    async fn pump(
+        &self,
+        direction: Direction,
+        mut from: impl AsyncRead + Unpin,
+        to: impl AsyncWrite + Unpin,
+    ) {
+        let (sender, chunks) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+        let read = async {
+            let mut buffer = vec![0; CHUNK_BYTES];
+            loop {
+                // An empty chunk stands for EOF or an error, and is delayed like any other.
+                let count = from.read(&mut buffer).await.unwrap_or(0);
+                let chunk = (Instant::now(), Bytes::copy_from_slice(&buffer[..count]));
+                sender.send(chunk).await.expect("the writer outlives this");
+                if count == 0 {
+                    return std::future::pending().await;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = read => {}
+            () = self.write(direction, chunks, to) => {}
+        }
+    }
+
+    async fn write(
+        &self,
+        direction: Direction,
+        mut chunks: mpsc::Receiver<(Instant, Bytes)>,
+        mut to: impl AsyncWrite + Unpin,
+    ) {
+        let decoder = FrameDecoder::new(MAX_FRAME_BYTES);
+        let (mut framed, mut is_handshake) = (self.shared.framed, true);
+        let mut buffer = BytesMut::new();
+        while let Some((sent, chunk)) = chunks.recv().await {
+            if chunk.is_empty() {
+                return self.wait_for_arrival(direction, sent).await;
+            }
+            buffer.extend_from_slice(&chunk);
+            while !buffer.is_empty() {
+                let verdict = match framed.then(|| decoder.decode(&mut buffer)) {
+                    Some(Ok(None)) => break,
+                    Some(Ok(Some(frame))) => {
+                        self.inspect(direction, std::mem::take(&mut is_handshake), &frame)
+                    }
+                    Some(Err(_)) | None => {
+                        framed = false;
+                        Verdict::Forward(buffer.split())
+                    }
+                };
+                let bytes = match verdict {
+                    Verdict::Forward(bytes) => bytes,
+                    Verdict::Drop => continue,
+                    Verdict::Close => return,
+                };
+                self.wait_for_arrival(direction, sent).await;
+                let allowed = self.spend_budget(direction, bytes.len());
+                if to.write_all(&bytes[..allowed]).await.is_err() {
+                    // The receiver has closed. The other direction ends the connection, after
+                    // forwarding what the receiver sent last.
+                    return std::future::pending().await;
+                }
+                if allowed < bytes.len() {
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn wait_for_arrival(&self, direction: Direction, sent: Instant) {
+        let side = direction as usize;
+        let delay = self.shared.control.borrow().delay[side];
+        if !delay.is_zero() {
+            tokio::time::sleep_until(sent + delay).await;
+        }
+        let is_open = |now: &Control| !now.silent && !now.held[side] && self.number > now.stranded;
+        self.shared.wait_for(is_open).await;
+    }
+
+    /// Returns how many of `length` bytes may pass. If not all, the connection must close.
+    fn spend_budget(&self, direction: Direction, length: usize) -> usize {
+        let mut faults = self.shared.faults();
+        if direction == Direction::ToClient
+            && let Some(left) = faults.frames_left
+        {
+            faults.frames_left = left.checked_sub(1);
+            if left == 0 {
+                return 0;
+            }
+        }
+        let budget = &mut faults.bytes_left[direction as usize];
+        let Some(left) = *budget else {
+            return length;
+        };
+        *budget = left.checked_sub(length);
+        left.min(length)
+    }
+
+    /// Frames that do not decode are forwarded: some tests send them on purpose.
+    fn inspect(&self, direction: Direction, is_handshake: bool, frame: &Bytes) -> Verdict {
+        let verdict = match (direction, is_handshake) {
+            (Direction::ToServer, true) => self.on_connect_request(frame),
+            (Direction::ToClient, true) => self.on_connect_response(frame),
+            (Direction::ToServer, false) => self.on_request(frame),
+            (Direction::ToClient, false) => self.on_reply(frame),
+        };
+        verdict.unwrap_or_else(|| Verdict::Forward(raw::frame(&Body(frame))))
+    }
+
+    fn on_connect_request(&self, frame: &Bytes) -> Option<Verdict> {
+        let granted = self.shared.control.borrow().granted?;
+        let mut request = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")).ok()?;
+        request.timeout = i32::try_from(granted.as_millis()).expect("a valid session timeout");
+        Some(Verdict::Forward(raw::frame(&request)))
+    }
+
+    fn on_connect_response(&self, frame: &Bytes) -> Option<Verdict> {
+        if !self.read_only {
+            return None;
+        }
+        let mut reader = Reader::new(frame, "ConnectResponse");
+        let mut response = ConnectResponse::decode(&mut reader).ok()?;
+        response.read_only = Some(true);
+        Some(Verdict::Forward(raw::frame(&response)))
+    }
+
+    fn on_request(&self, frame: &Bytes) -> Option<Verdict> {
+        let mut reader = Reader::new(frame, "RequestHeader");
+        let RequestHeader { xid, op } = RequestHeader::decode(&mut reader).ok()?;
+        let mut faults = self.shared.faults();
+        faults.requests.push(op);
+        if faults.hold_at.contains(&op) {
+            faults.hold_at.clear();
+            let hold = |control: &mut Control| control.held[Direction::ToServer as usize] = true;
+            self.shared.control.send_modify(hold);
+        }
+        if let Some(at) = faults.swallow.iter().position(|(other, _)| *other == op) {
+            let fault = match faults.swallow.remove(at) {
+                (_, true) => ReplyFault::Close,
+                (_, false) => ReplyFault::Drop,
+            };
+            self.reply_faults().push((xid, fault));
+        }
+        let mut due = None;
+        for (at, (other, nth, _)) in faults.cut_at.iter_mut().enumerate() {
+            if *other == op {
+                *nth = nth.saturating_sub(1);
+                if *nth == 0 {
+                    due = Some(at);
+                }
+            }
+        }
+        match due.map(|at| faults.cut_at.remove(at).2) {
+            Some(Reach::Withheld) => return Some(Verdict::Close),
+            // Only the reply proves that the server has applied the request, so close there.
+            Some(Reach::Delivered) => self.reply_faults().push((xid, ReplyFault::Close)),
+            None => {}
+        }
+        let replacement = if self.read_only && WRITES.contains(&op) {
+            // A harmless read keeps the write's place in the reply order.
+            self.reply_faults().push((xid, ReplyFault::NotReadOnly));
+            raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
+        } else if self.shared.control.borrow().old && ADDED_IN_3_6.contains(&op) {
+            raw::request(xid, UNKNOWN_OP, &Body(reader.rest()))
+        } else {
+            return None;
+        };
+        Some(Verdict::Forward(replacement))
+    }
+
+    fn on_reply(&self, frame: &Bytes) -> Option<Verdict> {
+        let mut header = ReplyHeader::decode(&mut Reader::new(frame, "ReplyHeader")).ok()?;
+        let mut faults = self.reply_faults();
+        let at = faults.iter().position(|(xid, _)| *xid == header.xid)?;
+        Some(match faults.remove(at).1 {
+            ReplyFault::Drop => Verdict::Drop,
+            ReplyFault::Close => Verdict::Close,
+            ReplyFault::NotReadOnly => {
+                header.err = ErrorCode::NOT_READ_ONLY;
+                Verdict::Forward(raw::frame(&header))
+            }
+        })
+    }
+
+    fn reply_faults(&self) -> MutexGuard<'_, Vec<(Xid, ReplyFault)>> {
+        let faults = self.reply_faults.lock();
+        faults.unwrap_or_else(PoisonError::into_inner)
+    }
+}

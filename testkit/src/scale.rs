@@ -1,0 +1,12 @@
+//! The size of tests that can run for any length of time.
+
+/// Returns `full` if `ZK_TEST_FULL` is set, as in CI, and `quick` otherwise.
+///
+/// Use it for round counts, data sizes and simulated durations, never for timeouts.
+#[must_use]
+pub fn scaled<T>(quick: T, full: T) -> T {
+    match std::env::var_os("ZK_TEST_FULL") {
+        Some(_) => full,
+        None => quick,
+    }
+}

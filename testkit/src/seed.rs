@@ -1,0 +1,25 @@
+//! The seed of randomised tests.
+
+/// The variable that overrides the seed. `.ci/run soak` sets it to random values.
+const SEED: &str = "ZK_TEST_SEED";
+
+/// The seed that gates changes.
+const DEFAULT: u64 = 1;
+
+/// Returns `ZK_TEST_SEED`, or a fixed seed if it is not set, and prints it so that a failing test
+/// shows how to replay it.
+///
+/// Also seeds this thread's `fastrand` generator, which the client and the recipes use for jitter
+/// and load balancing.
+///
+/// # Panics
+/// If the variable is not a `u64`.
+pub fn seed() -> u64 {
+    let seed = std::env::var(SEED).map_or(DEFAULT, |text| {
+        let seed = text.parse();
+        seed.unwrap_or_else(|error| panic!("invalid {SEED}={text}: {error}"))
+    });
+    println!("{SEED}={seed}");
+    fastrand::seed(seed);
+    seed
+}

@@ -1,0 +1,218 @@
+//! The server behind a fixture: simulated on virtual time by default, real if `ZK_TEST_SERVER` is set.
+//!
+//! The same test bodies run on both. The default makes timeouts instant and independent of the
+//! machine's load; CI repeats the tests on real servers.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use testkit::options::Options;
+use testkit::proxy::Proxy;
+use testkit::raw::{end_session, four_letter};
+use testkit::wait::blocking;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use zk_client::{Client, ClientBuilder};
+
+use crate::embedded;
+use crate::simulated::Simulated;
+use crate::target::{self, Target};
+
+/// A server for a test.
+#[derive(Debug, Clone)]
+pub enum Backend {
+    /// Our engine, on tokio's paused clock.
+    Simulated(Simulated),
+    /// A server with sockets, on the system clock.
+    Real {
+        /// The server or ensemble.
+        target: Arc<Target>,
+        /// The member that all clients use. With `None`, they are spread over all members.
+        pinned: Option<SocketAddr>,
+    },
+}
+
+impl Backend {
+    /// Starts a simulated server if possible, and otherwise a real one.
+    ///
+    /// # Panics
+    /// If the server does not start.
+    pub async fn start(options: Options) -> Self {
+        match Self::simulated(&options) {
+            Some(simulated) => simulated,
+            None => Self::real(Arc::new(Target::launch(options).await.expect("a server"))),
+        }
+    }
+
+    /// Pauses the clock and starts a simulated server. Returns `None` if `ZK_TEST_SERVER` selects a
+    /// real one, or on a multi-thread runtime, whose clock cannot be paused.
+    ///
+    /// # Panics
+    /// If an option is invalid.
+    #[must_use]
+    pub fn simulated(options: &Options) -> Option<Self> {
+        let flavor = Handle::current().runtime_flavor();
+        if target::is_selected() || flavor != RuntimeFlavor::CurrentThread {
+            return None;
+        }
+        testkit::log::show();
+        testkit::seed();
+        pause_clock();
+        let config = embedded::read(options, Path::new("/in-memory")).expect("valid options");
+        Some(Self::Simulated(Simulated::with_config((&config).into())))
+    }
+
+    /// Wraps a running server.
+    #[must_use]
+    pub fn real(target: Arc<Target>) -> Self {
+        let pinned = None;
+        Self::Real { target, pinned }
+    }
+
+    /// Sends all clients to one member of an ensemble, so that each sees the others' writes
+    /// without a `sync`.
+    #[must_use]
+    pub fn pinned(mut self) -> Self {
+        if let Self::Real { target, pinned } = &mut self {
+            *pinned = Some(target.addr());
+        }
+        self
+    }
+
+    /// Returns the address for the next client.
+    ///
+    /// # Panics
+    /// If the server is simulated.
+    #[must_use]
+    #[track_caller]
+    pub fn addr(&self) -> SocketAddr {
+        match self {
+            Self::Simulated(_) => panic!("a simulated server has no address; use a real one"),
+            Self::Real { target, pinned } => pinned.unwrap_or_else(|| target.addr()),
+        }
+    }
+
+    /// Returns a builder for a client that connects directly.
+    ///
+    /// # Panics
+    /// Never: a socket address is a valid connect string.
+    pub fn builder(&self, session_timeout: Duration) -> ClientBuilder {
+        match self {
+            Self::Simulated(server) => server.proxy().builder(session_timeout),
+            Self::Real { .. } => tcp_builder(self.addr(), session_timeout),
+        }
+    }
+
+    /// Connects a client directly.
+    ///
+    /// # Panics
+    /// If it cannot connect.
+    pub async fn client(&self, session_timeout: Duration) -> Client {
+        let client = self.builder(session_timeout).connect().await;
+        client.expect("a session")
+    }
+
+    /// Starts a proxy in front of the server. Clients connect with [`Connect`].
+    ///
+    /// # Panics
+    /// If no port is available.
+    pub async fn proxy(&self) -> Proxy {
+        match self {
+            Self::Simulated(server) => server.proxy(),
+            Self::Real { .. } => Proxy::start(self.addr()).await.expect("a port"),
+        }
+    }
+
+    /// Closes a client's session from another connection; see [`end_session`].
+    ///
+    /// # Panics
+    /// If the client has no session, or the server is unreachable.
+    pub async fn kill_session(&self, client: &Client) {
+        let (session_id, password) = client.session_credentials().expect("a session");
+        let addrs = match self {
+            Self::Simulated(server) => return server.end_session(session_id, &password),
+            Self::Real { target, .. } => target.addrs(),
+        };
+        let ended = blocking(move || {
+            // Use the client's member, so that it loses its connection before it can see its
+            // ephemeral nodes disappear.
+            let sid = format!("sid=0x{:x},", session_id.0);
+            let has_session = |addr: &SocketAddr| {
+                four_letter(*addr, "cons").is_ok_and(|connections| connections.contains(&sid))
+            };
+            let member = addrs.iter().copied().find(has_session);
+            end_session(member.unwrap_or(addrs[0]), session_id, password.as_bytes())
+        });
+        ended.await.expect("the session is closed");
+    }
+
+    /// Returns the number of watches that `wchp` lists for paths with this prefix, on all members.
+    ///
+    /// # Panics
+    /// If a server is unreachable.
+    pub async fn watches_below(&self, prefix: &str) -> usize {
+        let addrs = match self {
+            Self::Simulated(server) => return server.watches_below(prefix),
+            Self::Real { target, .. } => target.addrs(),
+        };
+        let reports = addrs.into_iter().map(|addr| four_letter(addr, "wchp"));
+        let reports: Result<String, _> = blocking(move || reports.collect()).await;
+        let (mut count, mut matches) = (0, false);
+        for line in reports.expect("a reply to wchp").lines() {
+            if line.starts_with('/') {
+                matches = line.starts_with(prefix);
+            } else if matches && !line.trim().is_empty() {
+                count += 1;
+            }
+        }
+        count
+    }
+}
+
+/// Connects clients through a [`Proxy`], over TCP or in memory.
+///
+/// This is not part of `testkit`, which must not depend on the client.
+pub trait Connect {
+    /// Returns a builder for a client behind the proxy.
+    fn builder(&self, session_timeout: Duration) -> ClientBuilder;
+
+    /// Connects a client through the proxy, and panics if that fails.
+    fn client(&self, session_timeout: Duration) -> impl Future<Output = Client> + Send {
+        let builder = self.builder(session_timeout);
+        async { builder.connect().await.expect("a session") }
+    }
+}
+
+impl Connect for Proxy {
+    fn builder(&self, session_timeout: Duration) -> ClientBuilder {
+        if !self.is_in_memory() {
+            return tcp_builder(self.addr(), session_timeout);
+        }
+        let proxy = self.clone();
+        Client::builder("simulated")
+            .expect("a valid host")
+            .session_timeout(session_timeout)
+            .reconnect_jitter(Duration::ZERO)
+            .seed(1)
+            .connector(move |_| {
+                let proxy = proxy.clone();
+                async move { Ok(proxy.connect().await) }
+            })
+    }
+}
+
+pub(crate) fn tcp_builder(addr: SocketAddr, session_timeout: Duration) -> ClientBuilder {
+    let builder = Client::builder(addr.to_string()).expect("a valid address");
+    builder.session_timeout(session_timeout)
+}
+
+/// Pauses tokio's clock, unless it already is: tokio panics on a second pause, and has no query.
+fn pause_clock() {
+    let before = tokio::time::Instant::now();
+    let system = std::time::Instant::now();
+    while system.elapsed().is_zero() {}
+    if tokio::time::Instant::now() != before {
+        tokio::time::pause();
+    }
+}
