@@ -1,0 +1,39 @@
+# Every job runs steps of `.ci/run`, so a failure reproduces locally with the same command.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  ci:
+    name: ${{ matrix.steps }}
+    runs-on: ubuntu-latest
+    # Debian 12 packages the ZooKeeper and Curator versions that the tests expect.
+    container:
+      image: rust:1-bookworm
+      # Reaps the orphans of killed test processes.
+      options: --init
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - format lint docs package
+          - readme full
+          - apache ensemble mortal_leaders
+          - sim storm
+          - deny
+          - msrv
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup component add clippy rustfmt
+      - run: .ci/run ${{ matrix.steps }}

@@ -1,0 +1,31 @@
+# Checks that can fail without a change: random seeds, fuzzing and new advisories. They gate nothing.
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  scheduled:
+    name: ${{ matrix.step }}
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1-bookworm
+      options: --init
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        step: [soak, fuzz, deny, aws_lc]
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run ${{ matrix.step }}
+      - if: failure() && matrix.step == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-crashes
+          path: zk-proto/fuzz/artifacts
