@@ -2,22 +2,27 @@
 
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidInput, UnexpectedEof};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use zk_client::{DEFAULT_PORT, SessionId};
 use zk_proto::frame::{DEFAULT_MAX_FRAME, FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password, RequestHeader};
 use zk_proto::{OpCode, Xid, Zxid};
 
-/// Takes the session over on the first reachable server in `hosts` (each `host` or `host:port`),
+/// How long each server is tried.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Takes the session over on the first working server in `hosts` (each `host` or `host:port`),
 /// and closes it.
 ///
 /// # Errors
 ///
-/// If no server is reachable, or its reply is invalid.
+/// The last server's error, if none completes the exchange.
 ///
 /// # Cancellation
 ///
@@ -31,43 +36,43 @@ pub async fn session(hosts: &str, session_id: SessionId, passwd: Password) -> io
         passwd,
         read_only: Some(false),
     };
-    let close = RequestHeader {
-        xid: Xid(1),
-        op: OpCode::CLOSE_SESSION,
-    };
-    loop {
-        let mut stream = connect(hosts).await?;
-        let attempt = async {
-            let reply = call(&mut stream, &takeover).await?;
-            let reply = ConnectResponse::decode(&mut Reader::new(&reply, "ConnectResponse"));
-            // A timeout of zero means that the session no longer exists.
-            if reply.map_err(io::Error::other)?.timeout > 0 {
-                call(&mut stream, &close).await?;
-            }
-            io::Result::Ok(())
-        };
-        match attempt.await {
-            // The session's client has taken it back.
-            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
-            result => return result,
-        }
-    }
-}
-
-async fn connect(hosts: &str) -> io::Result<TcpStream> {
     let mut result = Err(io::Error::other("no hosts given"));
     for host in hosts.split(',') {
-        result = match TcpStream::connect(host).await {
-            Err(error) if error.kind() == InvalidInput => {
-                TcpStream::connect((host, DEFAULT_PORT)).await
-            }
-            result => result,
-        };
+        result = timeout(TIMEOUT, close_on(host, &takeover))
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()));
         if result.is_ok() {
             break;
         }
     }
     result
+}
+
+async fn close_on(host: &str, takeover: &ConnectRequest) -> io::Result<()> {
+    let close = RequestHeader {
+        xid: Xid(1),
+        op: OpCode::CLOSE_SESSION,
+    };
+    loop {
+        let mut stream = match TcpStream::connect(host).await {
+            // The host has no port.
+            Err(error) if error.kind() == InvalidInput => {
+                TcpStream::connect((host, DEFAULT_PORT)).await?
+            }
+            stream => stream?,
+        };
+        let reply = call(&mut stream, takeover).await?;
+        let reply = ConnectResponse::decode(&mut Reader::new(&reply, "ConnectResponse"));
+        // A timeout of zero means that the session no longer exists.
+        if reply.map_err(io::Error::other)?.timeout <= 0 {
+            return Ok(());
+        }
+        match call(&mut stream, &close).await {
+            // The session's client has taken it back.
+            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
+            result => return result.map(drop),
+        }
+    }
 }
 
 /// Sends one frame and returns the next one received.
