@@ -57,7 +57,6 @@ impl Backend {
             return None;
         }
         testkit::log::show();
-        testkit::seed();
         pause_clock();
         let config = embedded::read(options, Path::new("/in-memory")).expect("valid options");
         Some(Self::Simulated(Simulated::with_config((&config).into())))
@@ -194,7 +193,7 @@ impl Connect for Proxy {
             .expect("a valid host")
             .session_timeout(session_timeout)
             .reconnect_jitter(Duration::ZERO)
-            .seed(1)
+            .seed(fastrand::u64(..))
             .connector(move |_| {
                 let proxy = proxy.clone();
                 async move { Ok(proxy.connect().await) }

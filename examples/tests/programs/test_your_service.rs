@@ -51,11 +51,12 @@ async fn a_lost_reply_is_an_unknown_outcome() -> Result<(), Box<dyn std::error::
     Ok(())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_server_ends_work_in_time() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let timeout = Duration::from_secs(3);
     let client = Client::builder(server.connect_string())?
+        .connector(server.connector())
         .session_timeout(timeout)
         .connect()
         .await?;
@@ -71,11 +72,15 @@ async fn a_silent_server_ends_work_in_time() -> Result<(), Box<dyn std::error::E
     Ok(())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_is_cut_off_stops_in_time() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
-    let other = Client::connect(server.connect_string()).await?;
+    let other = Client::builder(server.connect_string())?
+        .connector(server.connector())
+        .connect()
+        .await?;
     let client = Client::builder(server.connect_string())?
+        .connector(server.connector())
         .session_timeout(Duration::from_secs(3))
         .connect()
         .await?;

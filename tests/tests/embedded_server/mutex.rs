@@ -88,13 +88,13 @@ async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
 
 /// K3, R1, T6: the process is stopped for longer than its session while it holds. On waking, before anything else can run,
 /// the guard knows, and work is not begun.
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(start_paused = true)]
 async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
     let server = server().await;
-    let holder = client(&server, SHORT).await;
+    let holder = paused_client(&server, SHORT).await;
     let guard = soon(mutex(&holder).acquire()).await.unwrap();
     assert!(guard.is_held());
-    stop_this_thread(SHORT * 2);
+    stall(SHORT * 2).await;
     // The session's task and the guard's share this thread: neither has run since.
     assert_eq!(guard.state(), HoldState::Lost(Loss::SessionEnded));
     let began = AtomicBool::new(false);
@@ -105,13 +105,13 @@ async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
 }
 
 /// Whoever follows the state hears of the loss also where the owner is faster to drop the guard than its keeper to take the loss in.
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_loss_does_not_become_a_release_when_the_guard_is_dropped() {
     let server = server().await;
-    let holder = client(&server, SHORT).await;
+    let holder = paused_client(&server, SHORT).await;
     let guard = soon(mutex(&holder).acquire()).await.unwrap();
     let watcher = guard.watcher();
-    stop_this_thread(SHORT * 2);
+    stall(SHORT * 2).await;
     // The keeper shares this thread, and has not run since.
     assert_eq!(watcher.state(), HoldState::Lost(Loss::SessionEnded));
     drop(guard);
@@ -119,29 +119,27 @@ async fn a_loss_does_not_become_a_release_when_the_guard_is_dropped() {
 }
 
 /// Work that blocks its thread cannot be stopped; what comes of it does not count once another may have been at work.
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(start_paused = true)]
 async fn work_that_blocks_its_thread_beyond_its_session_is_no_success() {
     let server = server().await;
-    for (pause, may_be_lost) in [(SHORT * 7 / 6, false), (SHORT * 2, true)] {
-        let holder = client(&server, SHORT).await;
+    for (pause, is_lost) in [(SHORT * 7 / 6, false), (SHORT * 2, true)] {
+        let holder = paused_client(&server, SHORT).await;
         let guard = soon(mutex(&holder).acquire()).await.unwrap();
-        let work = guard.run(async { stop_this_thread(pause) });
+        let work = guard.run(stall(pause));
         let error = work.await.unwrap_err();
-        // A busy machine makes a longer pause of the shorter one.
+        assert_eq!(error.is_lost(), is_lost, "{error}");
         assert!(
-            error.is_lost() || !may_be_lost && matches!(error.kind(), ErrorKind::Unsafe),
+            is_lost || matches!(error.kind(), ErrorKind::Unsafe),
             "{error}"
         );
         drop(guard);
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the pause is what is tested: as if the process had been stopped"
-)]
-fn stop_this_thread(pause: Duration) {
-    std::thread::sleep(pause);
+/// Advances the paused clock without letting any other task run, as if the process were stopped.
+async fn stall(pause: Duration) {
+    // `advance` moves the clock on its first poll, and only then yields.
+    drop_after(tokio::time::advance(pause), 1).await;
 }
 
 /// The server falls silent: doubt first, then loss by the client's own clock; the server ends nothing while it is frozen.
@@ -348,16 +346,12 @@ fn leave(register: &Mutex<Register>, token: u64, state: HoldState) -> bool {
 }
 
 /// With nothing wrong but a blocked thread, the error names it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn work_that_blocks_its_runtime_is_named_as_the_cause() {
     let server = server().await;
-    let client = client(&server, SHORT).await;
+    let client = paused_client(&server, SHORT).await;
     let guard = mutex(&client).acquire().await.unwrap();
-    let work = async {
-        while !client.safe_for().is_zero() {
-            std::thread::park_timeout(client.safe_for());
-        }
-    };
+    let work = stall(client.safe_for());
     let error = guard.run(work).await.unwrap_err();
     let text = error.to_string();
     assert!(

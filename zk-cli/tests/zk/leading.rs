@@ -55,9 +55,13 @@ fn without_a_command_one_leads_until_input_ends_or_a_signal_comes() {
         for end in ["input", "TERM"] {
             let mut leader = world.running(&[command, "/a", "--id", "one"]);
             leads(&leader.line(), "one");
-            // The timeout is real, so wait for it only once per command.
+            // The timeout is real, so the quick run waits for it only once per command.
             let waits = [&["--try"][..], &["--timeout", "2s"]];
-            for wait in waits.into_iter().take(if end == "input" { 2 } else { 1 }) {
+            for wait in waits.into_iter().take(if end == "input" {
+                2
+            } else {
+                testkit::scaled(1, 2)
+            }) {
                 let refused = world.zk(&[&[command, "/a", "--id", "two"], wait].concat());
                 assert_eq!(refused.status, 75, "{}", refused.err);
             }

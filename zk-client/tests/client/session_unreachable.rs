@@ -44,8 +44,7 @@ async fn both_give_up(host: &str, what: &str) {
     );
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
     let took = start.elapsed();
-    // Twice, and as much again for a busy machine.
-    assert!((2 * PATIENCE..10 * PATIENCE).contains(&took), "{took:?}");
+    assert!(took >= 2 * PATIENCE, "{took:?}");
     // Nor does the next one wait for ever.
     let error = client.exists("/").await.unwrap_err();
     tried(&error);

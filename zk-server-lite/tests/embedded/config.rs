@@ -232,7 +232,14 @@ fn time_without_a_session() {
     RawConnection::open(served.address())
         .unwrap()
         .expect_closed();
-    assert_eq!(served.mntr("sessionless_connections_expired"), 1);
+    // The same timeout applies to the `mntr` connection, which then counts as well.
+    wait_until("mntr counts the expired connection", || {
+        let report = four_letter(served.address(), "mntr").unwrap_or_default();
+        let mut lines = report.lines();
+        let count =
+            lines.find_map(|line| line.strip_prefix("zk_sessionless_connections_expired\t"));
+        count.is_some_and(|count| count != "0")
+    });
 }
 
 #[test]

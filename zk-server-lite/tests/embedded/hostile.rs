@@ -73,7 +73,7 @@ fn fs_m1_lengths_that_no_frame_has_end_the_connection() {
 
 #[test]
 fn fs_m1_rubbish_of_every_kind_ends_the_connection_or_is_answered() {
-    let server = start(|config| config.sessionless_timeout = Duration::from_millis(300));
+    let server = start(|_| ());
     let address = server.addr().unwrap();
     let mut witness = Witness::new(address);
     let mut random = fastrand::Rng::with_seed(11);

@@ -183,11 +183,11 @@ async fn demonstrate(connect: Option<String>) -> Result<(), Failure> {
     let order = Order {
         id: "late".to_owned(),
         apples: 1,
-        time_limit: 500,
+        time_limit: 2_000,
     };
-    shop.start(Service::Orders, &order, Some("asked"))?
-        .wait()
-        .await?;
+    let dies = shop.start(Service::Orders, &order, Some("asked"))?;
+    let ended = tokio::time::timeout(PATIENCE, dies.wait()).await;
+    ended.map_err(|_| "the order service timed out before it requested the votes")??;
     let stock = shop.start(Service::Stock, &order, None)?;
     shop.until("the stock has done without the order service", async || {
         let tasks = shop.children("participants/stock").await?;
