@@ -71,6 +71,8 @@ fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
     }
     let folder = TempDir::new().unwrap();
     let mut bash = start("bash", &["--norc", "--noprofile", "-i"], &world);
+    // `clear` belongs to ncurses, which may not be installed.
+    bash.press("clear() { printf '\\033[H\\033[2J'; }\r");
     let prepare = format!(
         "cd {}; source <(zk completion bash); unset ZK_SERVERS; clear",
         folder.path().display()
