@@ -1,6 +1,6 @@
 //! The size of tests that can run for any length of time.
 
-/// Returns `full` if `ZK_TEST_FULL` is set, as in CI, and `quick` otherwise.
+/// Returns `full` if `ZK_TEST_FULL` is set, as in CI's `full` step, and `quick` otherwise.
 ///
 /// Use it for round counts, data sizes and simulated durations, never for timeouts.
 #[must_use]

@@ -1,4 +1,4 @@
-//! The server behind a fixture: simulated on virtual time by default, real if `ZK_TEST_SERVER` is set.
+//! The server behind a fixture: simulated on virtual time, unless `ZK_TEST_SERVER` is set.
 //!
 //! The same test bodies run on both. The default makes timeouts instant and independent of the
 //! machine's load; CI repeats the tests on real servers.

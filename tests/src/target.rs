@@ -4,8 +4,8 @@
 //! |---|---|
 //! | not set | ours in this process, with `forceSync=no`; [fixtures](crate::backend) simulate it |
 //! | `embedded` | ours in this process |
-//! | `ensemble` | three members of ours |
-//! | `mortal-leaders` | an ensemble of ours whose leaders are killed repeatedly |
+//! | `ensemble` | three `zk-server-lite` members |
+//! | `mortal-leaders` | the same, with leaders that are killed repeatedly |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
 //! | `apache-3.9` | Apache ZooKeeper from the jars in `ZK_39_CLASSPATH` |
 //!

@@ -55,7 +55,7 @@ fn find_ours() -> Outcome<PathBuf> {
         return Ok(beside);
     }
     Err(Failure::Missing(format!(
-        "{} is missing: build it with `cargo build --release -p zk-bench`",
+        "{} is missing: build it with `cargo build -p zk-bench` in the same profile",
         beside.display()
     )))
 }

@@ -1,7 +1,7 @@
 //! The server processes to measure: `zk-server`, Apache ZooKeeper from Debian's jars, and the null server of this
 //! program.
 //!
-//! Each runs as a [`testkit::process::Server`] with default settings, except for `maxClientCnxns=0`.
+//! Each runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`.
 //! A server counts as started when it has opened a session and replied to a read.
 
 use std::fmt;
@@ -110,7 +110,7 @@ impl Programs {
                 Kind::Null => {}
                 Kind::Ours => require_file(
                     &self.ours,
-                    "build it with `cargo build --release -p zk-server-lite` or name it with --server",
+                    "build it with `cargo build -p zk-server-lite` in the same profile, or name it with --server",
                 )?,
                 Kind::Baseline => require_file(
                     self.baseline()?,

@@ -51,7 +51,7 @@ pub(crate) fn run(
     let this = std::env::current_exe().tried(|| "find this program".into())?;
     let shells = [this.with_file_name("zk"), PathBuf::from(ZKCLI)];
     let remedies = [
-        "build it with `cargo build --release -p zk-cli`",
+        "build it with `cargo build -p zk-cli` in the same profile",
         "install Debian's package zookeeper",
     ];
     for (shell, remedy) in shells.iter().zip(remedies) {

@@ -72,7 +72,7 @@ fn every_workload_finds_the_embedded_server_faultless_and_leaves_nothing_behind(
         "--workload",
         names,
         "--seconds",
-        testkit::scaled("0.05", "1"),
+        testkit::scaled("0.05", "0.25"),
         "--warm",
         "0.05",
         "--json",

@@ -206,7 +206,7 @@ fn no_banned_crate_is_locked() {
                 offences.push(format!("{name}: {why}"));
             }
         }
-        // `tracing-subscriber` needs it. `x509-parser` is an optional dependency that is never built.
+        // `tracing-subscriber` needs it. `x509-parser` is optional and never built.
         if dependencies
             .iter()
             .any(|dependency| dependency == "lazy_static")
