@@ -27,6 +27,8 @@ pub(crate) struct Alarm {
 struct Calls {
     /// Whether the poller sleeps and nobody has woken it.
     asleep: bool,
+    /// How often the poller has woken up.
+    wakeups: u64,
     /// Whether there is any message since it looked last.
     news: bool,
     /// Connections to look at, each at most once.
@@ -81,8 +83,9 @@ impl Alarm {
         calls.asleep
     }
 
-    /// Waits until the poller has nothing to do, but no longer than that. Whether it has nothing to do.
-    pub(crate) fn wait_for_sleep(&self, longest: Duration) -> bool {
+    /// Waits up to `longest` for the poller to sleep. If it does, returns its number of wake-ups:
+    /// two equal results prove that it has not run in between.
+    pub(crate) fn wait_for_sleep(&self, longest: Duration) -> Option<u64> {
         let mut calls = lock(&self.calls);
         if !calls.asleep {
             calls.watchers += 1;
@@ -90,13 +93,14 @@ impl Alarm {
             calls = waited.unwrap_or_else(PoisonError::into_inner).0;
             calls.watchers -= 1;
         }
-        calls.asleep
+        calls.asleep.then_some(calls.wakeups)
     }
 
     /// The poller is awake and takes what there is.
     pub(crate) fn take(&self, indices: &mut Vec<PollerIndex>, pipes: &mut Vec<DuplexStream>) {
         let mut calls = lock(&self.calls);
         calls.asleep = false;
+        calls.wakeups += 1;
         calls.news = false;
         indices.append(&mut calls.indices);
         pipes.append(&mut calls.pipes);
@@ -114,6 +118,21 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn sleep_after_a_wakeup_differs_from_the_sleep_before() {
+        let poll = mio::Poll::new().unwrap();
+        let alarm = Alarm::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
+        let sleep = || alarm.wait_for_sleep(Duration::ZERO);
+        assert!(alarm.may_sleep());
+        let before = sleep();
+        assert!(before.is_some() && sleep() == before);
+        alarm.ring();
+        assert_eq!(sleep(), None);
+        alarm.take(&mut Vec::new(), &mut Vec::new());
+        assert!(alarm.may_sleep());
+        assert!(sleep().is_some() && sleep() != before);
+    }
 
     #[test]
     fn nobody_sleeps_over_a_call() {

@@ -99,7 +99,9 @@ impl Shared {
             });
             told && !waits && !locked.engine.is_behind() && locked.engine.outstanding() == 0
         };
-        // Again after the look at the engine: what another thread did there may be news for the poller.
-        idle() && done() && idle()
+        // The poller must sleep throughout. If it ran after `done`, it may have read a request and
+        // passed it to the leader or the log thread.
+        let before = idle();
+        before.is_some() && done() && idle() == before
     }
 }
