@@ -114,7 +114,7 @@ fn run(seed: u64) -> World {
     }));
     if let Err(panic) = result {
         println!("{}", world.story());
-        println!("ZAB_SEED={seed} cargo test -p zk-zab --test members");
+        println!("ZAB_SEED={seed} cargo test --workspace --test members");
         std::panic::resume_unwind(panic);
     }
     world
