@@ -4,6 +4,7 @@
 //! session that was open when the server stopped still exists, as its ephemeral node shows. A client cannot attach to it
 //! on the other server, because the session passwords differ.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -291,6 +292,50 @@ fn a_directory_of_logs_changes_places() {
 #[ignore = "needs Apache ZooKeeper"]
 fn a_directory_of_snapshots_and_logs_changes_places() {
     change_places(&options().set("snapCount", 8));
+}
+
+/// Apache ZooKeeper applies transactions while it writes a snapshot, so each snapshot catches the
+/// tree at an arbitrary point, possibly inside a transaction.
+#[test]
+#[ignore = "needs Apache ZooKeeper"]
+fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let options = options().set("snapCount", 8).set("forceSync", "no");
+    let target = Target::start_in(Kind::Apache, options, path).unwrap();
+    let addr = target.addr();
+    std::thread::scope(|scope| {
+        for writer in 0..4 {
+            scope.spawn(move || {
+                for round in 0..8 {
+                    let mut connection = write_all_kinds(addr, &format!("{writer}-{round}"));
+                    let closed = call(&mut connection, OpCode::CLOSE_SESSION, &Request::Empty);
+                    assert_eq!(closed, ErrorCode::OK);
+                }
+            });
+        }
+    });
+    drop(target);
+
+    let logs = path.join("data/version-2");
+    let options = RecoverOptions {
+        repair: false,
+        ..RecoverOptions::default()
+    };
+    let mut snapshots = files(path, "snapshot.");
+    // The server may have been killed while it wrote the newest one.
+    snapshots.pop();
+    assert!(snapshots.len() > 1, "{snapshots:?}");
+    let mut digests = BTreeSet::new();
+    for (_, snapshot) in snapshots {
+        let alone = tempfile::tempdir().unwrap();
+        std::fs::copy(&snapshot, alone.path().join(snapshot.file_name().unwrap())).unwrap();
+        let mut database = Database::for_restore(true);
+        recover(&RealDisk, alone.path(), &logs, &options, &mut database).unwrap();
+        assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
+        digests.insert(database.tree.digest());
+    }
+    assert_eq!(digests.len(), 1);
 }
 
 /// What a member of an ensemble has logged is opened by both, and Apache ZooKeeper finds the digest of its own tree with each transaction.

@@ -103,6 +103,7 @@ impl Database {
 
     /// Replays a transaction of the log.
     pub fn replay(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {
+        let previous = self.tree.last_zxid();
         self.tree.apply(header, txn, None, &mut Vec::new());
         match txn {
             Txn::CreateSession { timeout } => {
@@ -120,7 +121,13 @@ impl Database {
         if let Some(digest) = digest.filter(|digest| digest.version == 2)
             && self.exact_from.is_some_and(|from| header.zxid >= from)
         {
-            self.compare(header.zxid, digest.tree_digest as u64);
+            let digest = digest.tree_digest.cast_unsigned();
+            // Apache ZooKeeper updates the digest block only after it has applied a transaction, so
+            // its snapshot can contain part of the next one. That transaction's digest decides.
+            if self.exact_from == Some(previous) && digest == self.tree.digest() {
+                self.mismatch = None;
+            }
+            self.compare(header.zxid, digest);
         }
     }
 
@@ -156,5 +163,85 @@ impl Database {
         if digest != self.tree.digest() {
             self.mismatch.get_or_insert(zxid);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use zk_proto::txn::SetDataTxn;
+    use zk_proto::{StatPersisted, Xid};
+
+    use super::*;
+
+    /// The root after the transaction `zxid` has set its data to the byte `zxid`.
+    fn root_after(zxid: u8) -> NodeEntry<'static> {
+        NodeEntry {
+            path: "".into(),
+            data: Some(Bytes::from(vec![zxid])),
+            acl_id: -1,
+            stat: StatPersisted {
+                mzxid: Zxid(zxid.into()),
+                version: zxid.into(),
+                ..StatPersisted::default()
+            },
+        }
+    }
+
+    fn digest_after(zxid: u8) -> u64 {
+        let mut tree = DataTree::for_restore(true);
+        tree.restore_node(&root_after(zxid)).unwrap();
+        tree.digest()
+    }
+
+    /// Loads `snapshot.1`, whose digest block names transaction 1 but whose tree already reflects
+    /// transaction 2. Then replays transactions 2, 3, ... with `digests`.
+    fn mismatch_after_replay(digests: &[Option<u64>]) -> Option<Zxid> {
+        let mut database = Database::for_restore(true);
+        database.node(&root_after(2)).unwrap();
+        database.snapshot_loaded(Zxid(1), Some((Zxid(1), digest_after(1))));
+        for (digest, zxid) in digests.iter().zip(2_u8..) {
+            let txn = Txn::SetData(SetDataTxn {
+                path: "/".into(),
+                data: Some(Bytes::from(vec![zxid])),
+                version: zxid.into(),
+            });
+            let header = TxnHeader {
+                client_id: SessionId(1),
+                cxid: Xid(1),
+                zxid: Zxid(zxid.into()),
+                time: 0,
+                op: txn.op(),
+            };
+            let digest = digest.map(|digest| TxnDigest {
+                version: TxnDigest::VERSION,
+                tree_digest: digest.cast_signed(),
+            });
+            database.replay(&header, &txn, digest);
+        }
+        database.digest_mismatch()
+    }
+
+    #[test]
+    fn snapshot_one_transaction_ahead_of_its_digest_is_not_a_mismatch() {
+        assert_eq!(mismatch_after_replay(&[Some(digest_after(2))]), None);
+    }
+
+    #[test]
+    fn snapshot_mismatch_stands_unless_the_next_transaction_matches() {
+        for next in [
+            &[][..],
+            &[None],
+            &[Some(0)],
+            &[Some(0), Some(digest_after(3))],
+        ] {
+            assert_eq!(mismatch_after_replay(next), Some(Zxid(1)), "{next:?}");
+        }
+    }
+
+    #[test]
+    fn mismatch_after_the_fuzzy_range_is_reported() {
+        let digests = [Some(digest_after(2)), Some(0), Some(digest_after(4))];
+        assert_eq!(mismatch_after_replay(&digests), Some(Zxid(3)));
     }
 }
