@@ -4,12 +4,14 @@
 //! for it without end.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use testkit::fake::{Fake, Fault};
-use testkit::wait::soon;
+use testkit::proxy::Proxy;
+use testkit::wait::{PATIENCE, soon};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use zk_client::{
@@ -108,7 +110,7 @@ fn who_asks_a_client_whose_runtime_has_ended_is_told_so() {
 #[test]
 fn fs_c16_a_runtime_that_stood_still_says_goodbye_too() {
     let (servers, fake) = server();
-    let (runtime, client) = abandoned(&fake, |builder| {
+    let (runtime, client) = abandoned(fake.address, |builder| {
         builder.session_timeout(Duration::from_secs(3))
     });
     // The connection counts as dead from then on, and is not.
@@ -242,14 +244,20 @@ fn fs_c16_a_stream_of_the_users_own_carries_the_goodbye_and_may_fail_to() {
     }
 }
 
-/// A runtime that stands still since the client was connected.
+/// Connects a client on a runtime that only runs inside `block_on`.
 fn abandoned(
-    fake: &Fake,
+    server: SocketAddr,
     options: impl FnOnce(ClientBuilder) -> ClientBuilder,
 ) -> (Runtime, Client) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let builder = Client::builder(fake.address.to_string()).unwrap();
-    let client = runtime.block_on(options(builder).connect()).unwrap();
+    let builder = Client::builder(server.to_string()).unwrap();
+    let client = runtime.block_on(async {
+        // Unlike `connect`, this does not race the short timeouts that the tests set.
+        let client = options(builder).start().unwrap();
+        let mut states = client.state_changes();
+        states.wait_for(|state| state.is_connected()).await.unwrap();
+        client
+    });
     (runtime, client)
 }
 
@@ -283,7 +291,7 @@ fn stands_still(error: &zk_client::Error) -> Outcome {
 fn calls_do_not_wait_for_ever_for_a_runtime_that_nobody_drives() {
     let (servers, fake) = server();
     let patience = Duration::from_millis(700);
-    let (runtime, client) = abandoned(&fake, |builder| builder.connect_patience(patience));
+    let (runtime, client) = abandoned(fake.address, |builder| builder.connect_patience(patience));
     let before = fake.log();
     // From another runtime, and from none.
     let (created, added) = servers.block_on(async {
@@ -313,7 +321,7 @@ fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
     let (servers, fake) = server();
     // The task must run every third of a second to keep this session.
     let timeout = Duration::from_secs(1);
-    let (runtime, client) = abandoned(&fake, |builder| {
+    let (runtime, client) = abandoned(fake.address, |builder| {
         builder.connect_patience(timeout).session_timeout(timeout)
     });
     fake.fault(OpCode::CREATE2, Fault::Silence);
@@ -332,8 +340,8 @@ fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
 #[test]
 fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over() {
     let (servers, fake) = server();
-    let timeout = Duration::from_millis(600);
-    let (runtime, client) = abandoned(&fake, |builder| builder.session_timeout(timeout));
+    let proxy = servers.block_on(Proxy::start(fake.address)).unwrap();
+    let (runtime, client) = abandoned(proxy.addr(), |builder| builder);
     let session = client.session_id();
     let lost = SessionState::Lost { session };
     let mut events = client.state_changes();
@@ -343,6 +351,11 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
         let stream = client.watch("/").await.unwrap();
         (once, stream)
     });
+    // Shorten the session only now, so that it cannot expire during the setup.
+    proxy.grant(Duration::from_millis(600));
+    proxy.cut();
+    runtime.block_on(events.wait_for(|state| state.is_connected()));
+    proxy.grant(PATIENCE);
     servers.block_on(async {
         let ends = [once.await, stream.next().await.unwrap()];
         for end in ends {
@@ -374,7 +387,7 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
 #[test]
 fn a_read_is_not_repeated_for_ever_on_a_runtime_that_nobody_drives() {
     let (servers, fake) = server();
-    let (runtime, client) = abandoned(&fake, |builder| {
+    let (runtime, client) = abandoned(fake.address, |builder| {
         builder.connect_patience(Duration::from_secs(1))
     });
     fake.fault(OpCode::EXISTS, Fault::CutBefore);
