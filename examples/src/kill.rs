@@ -7,15 +7,16 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use zk_client::{DEFAULT_PORT, SessionId};
 use zk_proto::frame::{DEFAULT_MAX_FRAME, FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
-use zk_proto::session::{ConnectRequest, ConnectResponse, Password, RequestHeader};
-use zk_proto::{OpCode, Xid, Zxid};
+use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
+use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 /// How long each server is tried.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Takes the session over on the first working server in `hosts` (each `host` or `host:port`),
 /// and closes it.
@@ -49,30 +50,40 @@ pub async fn session(hosts: &str, session_id: SessionId, passwd: Password) -> io
 }
 
 async fn close_on(host: &str, takeover: &ConnectRequest) -> io::Result<()> {
+    // The session's client reconnects at once, and can take the session back at any point.
+    loop {
+        match try_close(host, takeover).await {
+            Ok(true) => return Ok(()),
+            Err(error) if !matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
+                return Err(error);
+            }
+            Ok(false) | Err(_) => sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Returns whether the server confirmed that the session is gone.
+async fn try_close(host: &str, takeover: &ConnectRequest) -> io::Result<bool> {
+    let mut stream = match TcpStream::connect(host).await {
+        // The host has no port.
+        Err(error) if error.kind() == InvalidInput => {
+            TcpStream::connect((host, DEFAULT_PORT)).await?
+        }
+        stream => stream?,
+    };
+    let reply = call(&mut stream, takeover).await?;
+    let reply = ConnectResponse::decode(&mut Reader::new(&reply, "ConnectResponse"));
+    // A timeout of zero means that the session no longer exists.
+    if reply.map_err(io::Error::other)?.timeout <= 0 {
+        return Ok(true);
+    }
     let close = RequestHeader {
         xid: Xid(1),
         op: OpCode::CLOSE_SESSION,
     };
-    loop {
-        let mut stream = match TcpStream::connect(host).await {
-            // The host has no port.
-            Err(error) if error.kind() == InvalidInput => {
-                TcpStream::connect((host, DEFAULT_PORT)).await?
-            }
-            stream => stream?,
-        };
-        let reply = call(&mut stream, takeover).await?;
-        let reply = ConnectResponse::decode(&mut Reader::new(&reply, "ConnectResponse"));
-        // A timeout of zero means that the session no longer exists.
-        if reply.map_err(io::Error::other)?.timeout <= 0 {
-            return Ok(());
-        }
-        match call(&mut stream, &close).await {
-            // The session's client has taken it back.
-            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
-            result => return result.map(drop),
-        }
-    }
+    let reply = call(&mut stream, &close).await?;
+    let reply = ReplyHeader::decode(&mut Reader::new(&reply, "ReplyHeader"));
+    Ok(reply.map_err(io::Error::other)?.err == ErrorCode::OK)
 }
 
 /// Sends one frame and returns the next one received.

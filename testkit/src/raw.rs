@@ -18,7 +18,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
-use crate::wait::PATIENCE;
+use crate::wait::{PATIENCE, POLL};
 
 /// Reply frames are not limited by servers; this only stops a broken one.
 const MAX_FRAME: usize = 64 << 20;
@@ -450,25 +450,35 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
     }
 }
 
-/// Ends a session behind its client's back, as Curator's tests do: whoever knows a session's id and password may take it over
-/// from another connection, and close it.
+/// Takes a session over from another connection and closes it, as Curator's tests do. Returns once
+/// the server has confirmed that the session is gone.
 ///
 /// # Errors
-/// When the server cannot be reached, or does not answer.
+/// If the server is unreachable, or does not confirm within [`PATIENCE`].
 pub fn end_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io::Result<()> {
-    loop {
+    let deadline = Instant::now() + PATIENCE;
+    // The client reconnects at once and can take its session back at any point, even before the
+    // connect response. The server then drops this connection or replies `SessionMoved`.
+    while Instant::now() < deadline {
         let mut connection = RawConnection::open(addr)?;
-        if connection.attach(10_000, session_id, passwd)?.is_none() {
-            // Over already.
-            return Ok(());
-        }
-        match connection.call(OpCode::CLOSE_SESSION, &Request::Empty) {
-            Ok(_) => return Ok(()),
-            // The client has taken its session back: once more.
-            Err(error) if is_end(&error) => {}
-            Err(error) => return Err(error),
+        let closed = connection
+            .send_attach(10_000, session_id, passwd)
+            .and_then(|()| match connection.connect_response()? {
+                None => Ok(false),
+                Some(response) if response.timeout <= 0 => Ok(true),
+                Some(_) => {
+                    let reply = connection.call(OpCode::CLOSE_SESSION, &Request::Empty)?;
+                    Ok(reply.header.err == ErrorCode::OK)
+                }
+            });
+        match closed {
+            Ok(true) => return Ok(()),
+            Err(error) if !is_end(&error) => return Err(error),
+            Ok(false) | Err(_) => std::thread::sleep(POLL),
         }
     }
+    let why = format!("{addr} did not close session {session_id} within {PATIENCE:?}");
+    Err(io::Error::new(ErrorKind::TimedOut, why))
 }
 
 /// What a server says to a four-letter word; nothing if it turns the connection away, which resets it when the word was
@@ -497,4 +507,28 @@ fn four_letter_within(addr: SocketAddr, word: &str, limit: Duration) -> io::Resu
 pub(crate) fn is_serving(addr: SocketAddr) -> bool {
     four_letter_within(addr, "srvr", Duration::from_secs(2))
         .is_ok_and(|answer| answer.contains("Mode: "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::Fake;
+    use crate::proxy::{Direction, Proxy};
+    use crate::wait::blocking;
+
+    #[tokio::test]
+    async fn end_session_does_not_mistake_a_dropped_handshake_for_expiry() {
+        let fake = Fake::start().await;
+        let proxy = Proxy::start(fake.address).await.unwrap();
+        let direct = fake.address;
+        let (_owner, session) = blocking(move || RawConnection::session(direct, 10_000))
+            .await
+            .unwrap();
+        proxy.cut_after(Direction::ToClient, 0);
+        let addr = proxy.addr();
+        blocking(move || end_session(addr, session.session_id, session.passwd.as_bytes()))
+            .await
+            .unwrap();
+        assert_eq!(fake.count(OpCode::CLOSE_SESSION), 1);
+    }
 }
