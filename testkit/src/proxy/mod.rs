@@ -10,6 +10,7 @@
 //! | [`hold`](Proxy::hold) | one direction stalls; the connection stays open |
 //! | [`silence`](Proxy::silence) | a partition: no bytes, no FIN and no new connection get through |
 //! | [`strand`](Proxy::strand) | open connections stall forever; new ones work |
+//! | [`linger`](Proxy::linger) | nothing, but the server does not see it close |
 //! | [`delay`](Proxy::delay), [`latency`](Proxy::latency) | bytes arrive late, in order |
 //! | [`cut`](Proxy::cut), [`reset`](Proxy::reset) | every connection closes, with FIN or RST |
 //! | [`cut_after`](Proxy::cut_after) | the connection closes at a given byte |
@@ -104,6 +105,7 @@ struct Control {
     refuse: bool,
     read_only: bool,
     old: bool,
+    linger: bool,
     granted: Option<Duration>,
     /// Connections up to this number forward nothing.
     stranded: usize,
@@ -241,6 +243,12 @@ impl Proxy {
         self.set(|control| control.stranded = accepted);
     }
 
+    /// Hides from the server that a client has closed: its replies are discarded until it closes
+    /// the connection itself.
+    pub fn linger(&self) {
+        self.set(|control| control.linger = true);
+    }
+
     /// Closes every connection with a FIN to both ends.
     pub fn cut(&self) {
         self.0.shared.close_all(false);
@@ -334,6 +342,7 @@ impl Proxy {
             control.refuse = false;
             control.read_only = false;
             control.old = false;
+            control.linger = false;
             control.granted = None;
         });
     }
@@ -362,6 +371,7 @@ impl Shared {
                 refuse: false,
                 read_only: false,
                 old: false,
+                linger: false,
                 granted: None,
                 stranded: 0,
             }),

@@ -144,7 +144,11 @@ impl<'a> Connection<'a> {
         let (mut framed, mut is_handshake) = (self.shared.framed, true);
         let mut buffer = BytesMut::new();
         while let Some((sent, chunk)) = chunks.recv().await {
+            let linger = self.shared.control.borrow().linger;
             if chunk.is_empty() {
+                if linger && direction == Direction::ToServer {
+                    return std::future::pending().await;
+                }
                 return self.wait_for_arrival(direction, sent).await;
             }
             buffer.extend_from_slice(&chunk);
@@ -166,7 +170,7 @@ impl<'a> Connection<'a> {
                 };
                 self.wait_for_arrival(direction, sent).await;
                 let allowed = self.spend_budget(direction, bytes.len());
-                if to.write_all(&bytes[..allowed]).await.is_err() {
+                if to.write_all(&bytes[..allowed]).await.is_err() && !linger {
                     // The receiver has closed. The other direction ends the connection, after
                     // forwarding what the receiver sent last.
                     return std::future::pending().await;

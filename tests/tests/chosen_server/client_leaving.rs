@@ -3,10 +3,12 @@
 //!
 //! The process that ends is this test program, started again with an environment variable that says what to do.
 
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use testkit::options::Options;
+use testkit::proxy::Proxy;
 use testkit::wait::PATIENCE;
 use tests::target::Target;
 use tokio::io::BufWriter;
@@ -120,8 +122,8 @@ fn child(told: &str) {
 }
 
 /// Ends a child with the lock held; a panic of its is its own affair.
-async fn leave(target: &Target, flavor: &str, way: &str) {
-    let told = format!("{} {flavor} {way}", target.addr());
+async fn leave(server: SocketAddr, flavor: &str, way: &str) {
+    let told = format!("{server} {flavor} {way}");
     let binary = std::env::current_exe().expect("this binary");
     let child = move || {
         let mut command = Command::new(binary);
@@ -153,21 +155,25 @@ fn fs_c16_main_may_end_without_close() {
 
 async fn parent() {
     let target = Target::launch(Options::default()).await.unwrap();
+    // Apache ZooKeeper stops reading at the first reply that it cannot deliver. A client with
+    // requests in flight waits only briefly for it, which a loaded server can miss.
+    let proxy = Proxy::start(target.addr()).await.unwrap();
+    proxy.linger();
     for flavor in RUNTIMES {
-        for way in [
-            "drops",
-            "forgets",
-            "panics",
-            "busy",
-            "authenticates",
-            "wrapped",
+        for (way, server) in [
+            ("forgets", target.addr()),
+            ("drops", proxy.addr()),
+            ("panics", proxy.addr()),
+            ("busy", proxy.addr()),
+            ("authenticates", proxy.addr()),
+            ("wrapped", proxy.addr()),
         ] {
-            leave(&target, flavor, way).await;
+            leave(server, flavor, way).await;
             takes_over(&target, &format!("{flavor} {way}")).await;
         }
     }
     // Nothing runs after this: here it is the timeout that ends the session.
-    leave(&target, "multi_thread", "exits").await;
+    leave(target.addr(), "multi_thread", "exits").await;
     takes_over(&target, "exits").await;
 }
 

@@ -58,11 +58,12 @@ impl Farewell {
 
     /// Writes it, and ends the connection.
     fn say(mut self) {
+        let hold = self.outstanding.then(|| hold_until(Instant::now()));
         // A stream of the user's own may not bear to be used here, and a panic while another one ends the runtime would end
         // the process.
         let said = catch_unwind(AssertUnwindSafe(|| match self.to {
-            Peer::Tcp(stream) => over_tcp(stream, &mut self.last, self.outstanding),
-            Peer::Custom(stream) => over(stream, &mut self.last, self.outstanding),
+            Peer::Tcp(stream) => over_tcp(stream, &mut self.last, hold),
+            Peer::Custom(stream) => over(stream, &mut self.last, hold),
         }));
         match said.unwrap_or_else(|_| Err(io::Error::other("the stream panicked"))) {
             Ok(()) => tracing::debug!("the runtime is gone; the server is told"),
@@ -141,7 +142,7 @@ impl Drop for SessionUse {
 fn over_tcp(
     mut stream: std::net::TcpStream,
     last: &mut BytesMut,
-    outstanding: bool,
+    hold: Option<Instant>,
 ) -> io::Result<()> {
     // It does not block: the runtime made it so.
     while !last.is_empty() {
@@ -154,8 +155,7 @@ fn over_tcp(
     // What was received and not read would turn the end of the connection into a reset.
     let mut unread = [0; 4096];
     while matches!(stream.read(&mut unread), Ok(1..)) {}
-    if outstanding {
-        let until = hold_until(Instant::now());
+    if let Some(until) = hold {
         stream.set_nonblocking(false)?;
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -180,7 +180,11 @@ fn hold_until(now: Instant) -> Instant {
 }
 
 /// Streams of the user's own are asked once, by nobody who could be woken.
-fn over(mut stream: Box<dyn Transport>, last: &mut BytesMut, outstanding: bool) -> io::Result<()> {
+fn over(
+    mut stream: Box<dyn Transport>,
+    last: &mut BytesMut,
+    hold: Option<Instant>,
+) -> io::Result<()> {
     let cx = &mut Context::from_waker(Waker::noop());
     while !last.is_empty() {
         match Pin::new(&mut stream).poll_write(cx, last)? {
@@ -196,9 +200,8 @@ fn over(mut stream: Box<dyn Transport>, last: &mut BytesMut, outstanding: bool) 
     }
     // Whether or not the end arrives, the bytes before it do.
     let _ = Pin::new(&mut stream).poll_shutdown(cx);
-    if outstanding {
+    if let Some(until) = hold {
         // When the server has ended it cannot be seen: a runtime that is gone tells nobody that there is something to read.
-        let until = hold_until(Instant::now());
         while let Some(left) = until.checked_duration_since(Instant::now())
             && !left.is_zero()
         {
@@ -211,6 +214,31 @@ fn over(mut stream: Box<dyn Transport>, last: &mut BytesMut, outstanding: bool) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tcp_connection_accepts_replies_until_the_server_closes_it() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.set_nonblocking(true).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        let hold = Some(Instant::now() + Duration::from_secs(3600));
+        let closing = std::thread::spawn(move || over_tcp(client, &mut "close".into(), hold));
+
+        assert_eq!(io::read_to_string(&mut server).unwrap(), "close");
+        // More than the socket buffers take, so this fails unless the client keeps reading.
+        server.write_all(&vec![0; 32 << 20]).unwrap();
+        assert!(!closing.is_finished());
+        drop(server);
+        closing.join().unwrap().unwrap();
+    }
+
+    #[test]
+    fn custom_stream_stays_open_until_the_hold_ends() {
+        let (client, _server) = tokio::io::duplex(64);
+        let until = Instant::now() + Duration::from_millis(20);
+        over(Box::new(client), &mut "close".into(), Some(until)).unwrap();
+        assert!(Instant::now() >= until);
+    }
 
     #[test]
     fn connections_that_end_together_share_one_moment() {
