@@ -18,7 +18,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
-use crate::wait::{PATIENCE, POLL};
+use crate::wait::{PATIENCE, wait_until};
 
 /// Reply frames are not limited by servers; this only stops a broken one.
 const MAX_FRAME: usize = 64 << 20;
@@ -454,31 +454,33 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
 /// the server has confirmed that the session is gone.
 ///
 /// # Errors
-/// If the server is unreachable, or does not confirm within [`PATIENCE`].
+/// If the server is unreachable, or does not reply.
+///
+/// # Panics
+/// If the server keeps dropping the connection.
 pub fn end_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let try_close = || {
+        let mut connection = RawConnection::open(addr)?;
+        connection.send_attach(10_000, session_id, passwd)?;
+        Ok(match connection.connect_response()? {
+            None => false,
+            Some(response) if response.timeout <= 0 => true,
+            Some(_) => {
+                let reply = connection.call(OpCode::CLOSE_SESSION, &Request::Empty)?;
+                reply.header.err == ErrorCode::OK
+            }
+        })
+    };
     // The client reconnects at once and can take its session back at any point, even before the
     // connect response. The server then drops this connection or replies `SessionMoved`.
-    while Instant::now() < deadline {
-        let mut connection = RawConnection::open(addr)?;
-        let closed = connection
-            .send_attach(10_000, session_id, passwd)
-            .and_then(|()| match connection.connect_response()? {
-                None => Ok(false),
-                Some(response) if response.timeout <= 0 => Ok(true),
-                Some(_) => {
-                    let reply = connection.call(OpCode::CLOSE_SESSION, &Request::Empty)?;
-                    Ok(reply.header.err == ErrorCode::OK)
-                }
-            });
-        match closed {
-            Ok(true) => return Ok(()),
-            Err(error) if !is_end(&error) => return Err(error),
-            Ok(false) | Err(_) => std::thread::sleep(POLL),
-        }
-    }
-    let why = format!("{addr} did not close session {session_id} within {PATIENCE:?}");
-    Err(io::Error::new(ErrorKind::TimedOut, why))
+    let mut result = Ok(false);
+    wait_until("the session is closed", || {
+        result = try_close();
+        result
+            .as_ref()
+            .map_or_else(|error| !is_end(error), |closed| *closed)
+    });
+    result.map(drop)
 }
 
 /// What a server says to a four-letter word; nothing if it turns the connection away, which resets it when the word was
