@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
@@ -85,7 +85,7 @@ fn child(told: &str) {
         } else {
             TIMEOUT
         };
-        let client = if way == "wrapped" {
+        let client = if matches!(way, "wrapped" | "waits") {
             wrapped(address).await
         } else {
             connect(address, timeout).await
@@ -99,7 +99,7 @@ fn child(told: &str) {
                 keep_busy(&client);
                 client.sync("/").await.expect("an answer");
             }
-            "authenticates" => {
+            "authenticates" | "waits" => {
                 // All on their way when it ends, as long as anybody looks after them.
                 let mut added: Vec<_> = (0..20)
                     .map(|user| Box::pin(client.add_auth("digest", format!("{user}:secret"))))
@@ -119,6 +119,12 @@ fn child(told: &str) {
         }
     };
     runtime.block_on(main);
+    if way == "waits" {
+        // A custom stream cannot see the server close, so it waits out the whole grace period.
+        let start = Instant::now();
+        drop(runtime);
+        assert!(start.elapsed() >= Duration::from_millis(100));
+    }
 }
 
 /// Ends a child with the lock held; a panic of its is its own affair.
@@ -172,6 +178,8 @@ async fn parent() {
             takes_over(&target, &format!("{flavor} {way}")).await;
         }
     }
+    leave(proxy.addr(), "current_thread", "waits").await;
+    takes_over(&target, "waits").await;
     // Nothing runs after this: here it is the timeout that ends the session.
     leave(target.addr(), "multi_thread", "exits").await;
     takes_over(&target, "exits").await;

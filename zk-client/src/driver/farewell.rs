@@ -58,7 +58,8 @@ impl Farewell {
 
     /// Writes it, and ends the connection.
     fn say(mut self) {
-        let hold = self.outstanding.then(|| hold_until(Instant::now()));
+        // Lazy, so that a failed write does not use up the grace period that all connections share.
+        let hold = || self.outstanding.then(|| hold_until(Instant::now()));
         // A stream of the user's own may not bear to be used here, and a panic while another one ends the runtime would end
         // the process.
         let said = catch_unwind(AssertUnwindSafe(|| match self.to {
@@ -142,7 +143,7 @@ impl Drop for SessionUse {
 fn over_tcp(
     mut stream: std::net::TcpStream,
     last: &mut BytesMut,
-    hold: Option<Instant>,
+    hold: impl FnOnce() -> Option<Instant>,
 ) -> io::Result<()> {
     // It does not block: the runtime made it so.
     while !last.is_empty() {
@@ -155,7 +156,7 @@ fn over_tcp(
     // What was received and not read would turn the end of the connection into a reset.
     let mut unread = [0; 4096];
     while matches!(stream.read(&mut unread), Ok(1..)) {}
-    if let Some(until) = hold {
+    if let Some(until) = hold() {
         stream.set_nonblocking(false)?;
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -183,7 +184,7 @@ fn hold_until(now: Instant) -> Instant {
 fn over(
     mut stream: Box<dyn Transport>,
     last: &mut BytesMut,
-    hold: Option<Instant>,
+    hold: impl FnOnce() -> Option<Instant>,
 ) -> io::Result<()> {
     let cx = &mut Context::from_waker(Waker::noop());
     while !last.is_empty() {
@@ -200,7 +201,7 @@ fn over(
     }
     // Whether or not the end arrives, the bytes before it do.
     let _ = Pin::new(&mut stream).poll_shutdown(cx);
-    if let Some(until) = hold {
+    if let Some(until) = hold() {
         // When the server has ended it cannot be seen: a runtime that is gone tells nobody that there is something to read.
         while let Some(left) = until.checked_duration_since(Instant::now())
             && !left.is_zero()
@@ -213,6 +214,8 @@ fn over(
 
 #[cfg(test)]
 mod tests {
+    use testkit::wait::PATIENCE;
+
     use super::*;
 
     #[test]
@@ -221,7 +224,9 @@ mod tests {
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         client.set_nonblocking(true).unwrap();
         let (mut server, _) = listener.accept().unwrap();
-        let hold = Some(Instant::now() + Duration::from_secs(3600));
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        server.set_write_timeout(Some(PATIENCE)).unwrap();
+        let hold = || Some(Instant::now() + PATIENCE);
         let closing = std::thread::spawn(move || over_tcp(client, &mut "close".into(), hold));
 
         assert_eq!(io::read_to_string(&mut server).unwrap(), "close");
@@ -230,14 +235,6 @@ mod tests {
         assert!(!closing.is_finished());
         drop(server);
         closing.join().unwrap().unwrap();
-    }
-
-    #[test]
-    fn custom_stream_stays_open_until_the_hold_ends() {
-        let (client, _server) = tokio::io::duplex(64);
-        let until = Instant::now() + Duration::from_millis(20);
-        over(Box::new(client), &mut "close".into(), Some(until)).unwrap();
-        assert!(Instant::now() >= until);
     }
 
     #[test]

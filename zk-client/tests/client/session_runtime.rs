@@ -255,7 +255,9 @@ fn abandoned(
         // Unlike `connect`, this does not race the short timeouts that the tests set.
         let client = options(builder).start().unwrap();
         let mut states = client.state_changes();
-        states.wait_for(|state| state.is_connected()).await.unwrap();
+        soon(states.wait_for(|state| state.is_connected()))
+            .await
+            .unwrap();
         client
     });
     (runtime, client)
@@ -354,7 +356,8 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
     // Shorten the session only now, so that it cannot expire during the setup.
     proxy.grant(Duration::from_millis(600));
     proxy.cut();
-    runtime.block_on(events.wait_for(|state| state.is_connected()));
+    let resumed = runtime.block_on(soon(events.wait_for(|state| state.is_connected())));
+    assert_eq!(resumed.unwrap().session_id(), Some(session));
     proxy.grant(PATIENCE);
     servers.block_on(async {
         let ends = [once.await, stream.next().await.unwrap()];
