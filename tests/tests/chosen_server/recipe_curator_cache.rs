@@ -299,3 +299,31 @@ async fn curator_476_it_ends_with_its_last_handle_or_with_its_client() {
     writer.delete(&fixture.path).await.unwrap();
     fixture.until_clean(&writer).await;
 }
+
+/// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then closes
+/// the connection. Each cache must see its rejection, even behind another cache's reads.
+#[tokio::test]
+async fn caches_on_one_busy_client_all_fall_back_to_one_shot_watches() {
+    let fixture = fixture("fallback").await;
+    let proxy = fixture.server.proxy().await;
+    let client = proxy.client(LONG).await;
+    client.create(&fixture.path, "").await.unwrap();
+    proxy.pretend_old(true);
+    let caches = async {
+        for _ in 0..3 {
+            let cache = CuratorCache::start(&client, &fixture.path).unwrap();
+            soon(cache.live()).await.unwrap();
+        }
+    };
+    let writes = async {
+        loop {
+            let write = client.set_data(&fixture.path, "").await;
+            write.map_or_else(|error| assert!(error.is_transient(), "{error}"), drop);
+        }
+    };
+    tokio::select! {
+        biased;
+        () = writes => {}
+        () = caches => {}
+    }
+}

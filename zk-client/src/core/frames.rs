@@ -133,10 +133,14 @@ impl<S: ReplyTo> SessionCore<S> {
             // Credentials prove nothing: a server answers them without a look at the session.
             Xid::AUTH => self.authenticated(header.err),
             xid => {
-                let sent = self
-                    .requests
-                    .answered(xid)
-                    .ok_or("a reply to no request, or out of turn")?;
+                let sent = match header.err {
+                    // Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline
+                    // (`UnimplementedRequestProcessor`) and closes the connection. Reported as a
+                    // connection loss, the request would be retried forever on a busy client.
+                    ErrorCode::UNIMPLEMENTED => self.requests.rejected(xid),
+                    _ => self.requests.answered(xid),
+                };
+                let sent = sent.ok_or("a reply to no request, or out of turn")?;
                 self.reply(now, header, body, sent)
             }
         }

@@ -164,6 +164,12 @@ impl<S> InFlight<S> {
         }
     }
 
+    /// Removes the request with this xid from any position in the queue.
+    pub(crate) fn rejected(&mut self, xid: Xid) -> Option<Sent<S>> {
+        let position = self.sent.iter().position(|sent| sent.xid == xid)?;
+        self.sent.remove(position)
+    }
+
     /// The longest request that is not answered, and its length.
     pub(crate) fn longest(&self) -> Option<(OpCode, usize)> {
         let sent = self.sent.iter().max_by_key(|sent| sent.bytes)?;

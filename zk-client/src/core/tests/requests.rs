@@ -144,3 +144,25 @@ fn there_is_a_bound_to_what_is_on_the_wire() {
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert_eq!(script.sent().len(), 1);
 }
+
+#[test]
+fn unimplemented_reply_may_overtake_earlier_requests() {
+    let mut script = Script::live(config(1));
+    let write = script.submit(OpCode::SET_DATA, "/a", None);
+    let watch = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
+    script.receive(&reply(2, -1, ErrorCode::UNIMPLEMENTED));
+    let failure = script.failure(watch);
+    assert!(matches!(
+        failure,
+        (
+            ErrorKind::Server(ErrorCode::UNIMPLEMENTED),
+            Outcome::NotDone
+        )
+    ));
+    assert!(script.answer(write).is_none());
+    script.lose();
+    assert!(matches!(
+        script.failure(write),
+        (ErrorKind::ConnectionLost, Outcome::Unknown)
+    ));
+}
