@@ -140,11 +140,11 @@ async fn an_hour_of_generations(break_on_loss: bool) {
     );
     assert!(log.passed.is_disjoint(&log.broken), "seed {seed}");
     assert_eq!(log.broken.is_empty(), !break_on_loss, "seed {seed}");
-    until_empty(&server, &format!("{PATH}/members")).await;
+    until_empty(&server, &format!("{PATH}/members"), &[]).await;
 }
 
-/// Nobody is there any more, and no watch.
-async fn until_empty(server: &Simulated, path: &str) {
+/// Waits until the server has no watches and `path` has no children other than `allowed`.
+async fn until_empty(server: &Simulated, path: &str, allowed: &[&str]) {
     let watcher: Client = server.proxy().client(TIMEOUT).await;
     eventually("nothing is left", STEP, async || {
         let names = match watcher.get_children(path).await {
@@ -152,7 +152,8 @@ async fn until_empty(server: &Simulated, path: &str) {
             Err(error) if error.is_no_node() => Vec::new(),
             Err(error) => panic!("{error}"),
         };
-        (names.is_empty() && server.watches() == 0).then_some(())
+        let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
+        (is_empty && server.watches() == 0).then_some(())
     })
     .await;
 }
@@ -226,5 +227,12 @@ async fn an_hour_of_entering_and_leaving() {
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
-    until_empty(&server, PATH).await;
+    // As in Curator, `ready` remains if the last member inside lost its session or was cancelled.
+    // The next member must not be admitted by it, and must delete it.
+    until_empty(&server, PATH, &["ready"]).await;
+    let client = server.proxy().client(TIMEOUT).await;
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
+    let alone = barrier.enter_timeout(TIMEOUT).await.unwrap();
+    assert!(alone.is_none(), "a single member entered; seed {seed}");
+    until_empty(&server, PATH, &[]).await;
 }

@@ -57,6 +57,10 @@ const READY: &str = "ready";
 /// path can be used again. Each [`enter`](Self::enter) is a member of its own, also within one process. Children that are not named by a
 /// UUID, as members are, do not count. A clone is the same instance.
 ///
+/// The last member to [`leave`](Inside::leave) deletes the persistent node `<path>/ready`. If that member
+/// crashes or is dropped instead, the node remains, as in Curator. The next member deletes it and is
+/// not admitted by it.
+///
 /// For work in steps take a [`CyclicBarrier`](crate::CyclicBarrier): it needs fewer requests for each, and knows its members.
 #[derive(Clone, Debug)]
 #[doc(alias = "DoubleBarrier")]
