@@ -65,8 +65,8 @@ impl Simulated {
     /// Outside a runtime.
     #[must_use]
     pub fn with_config(config: EngineConfig) -> Self {
-        // Seeds this thread's generator, from which the clients draw.
-        testkit::seed();
+        // Seeds this thread's generators, from which the clients draw jitter and node names.
+        zk_client::protected::seed_ids_for_simulation(testkit::seed());
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
             started: Instant::now(),

@@ -155,8 +155,10 @@ impl Sinks {
 
     /// Tells every watch that its session is over.
     pub(crate) fn expire(&self) {
-        let all = std::mem::take(&mut *self.lock());
-        for (path, sink) in all.into_values() {
+        let mut all = Vec::from_iter(std::mem::take(&mut *self.lock()));
+        // In registration order, so that simulations are reproducible.
+        all.sort_unstable_by_key(|(id, _)| *id);
+        for (_, (path, sink)) in all {
             let end = SessionEvent {
                 kind: EventType::NONE,
                 state: KeeperState::EXPIRED,

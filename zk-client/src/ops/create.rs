@@ -141,7 +141,7 @@ impl<'a> Create<'a> {
     /// outcome, or its future is dropped, a background worker of the client looks for the node and deletes it.
     #[doc(alias = "withProtection")]
     pub fn protected(self) -> Self {
-        self.protected_with(Uuid::new_v4())
+        self.protected_with(protected::random_id())
     }
 
     /// As [`protected`](Self::protected) with a UUID of the caller's, which must be used for one logical create only. If the session ends

@@ -3,11 +3,35 @@
 //! Pure text, the byte contract shared with Curator: `_c_`, a lower-case hyphenated UUID, `-`, then the caller's name. The
 //! UUID is the identity of one logical create. It must not know a client; the search itself is in `create.rs`.
 
+use std::cell::RefCell;
+
 use uuid::Uuid;
 
 /// Length of the prefix: `_c_`, 36 characters of UUID, `-`.
 pub const PREFIX_LEN: usize = 40;
 const MARK: &str = "_c_";
+
+thread_local! {
+    static SEEDED_IDS: RefCell<Option<fastrand::Rng>> = const { RefCell::new(None) };
+}
+
+/// Returns a random (version 4) UUID for a node name.
+pub fn random_id() -> Uuid {
+    let seeded = SEEDED_IDS.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u128(..)));
+    seeded.map_or_else(Uuid::new_v4, |bits| {
+        uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid()
+    })
+}
+
+/// Makes [`random_id`] reproducible on this thread. Later calls have no effect, so ids do not repeat.
+///
+/// For simulations only: some recipes order nodes by name, but equal ids in two processes break them.
+#[doc(hidden)]
+pub fn seed_ids_for_simulation(seed: u64) {
+    SEEDED_IDS.with_borrow_mut(|rng| {
+        rng.get_or_insert_with(|| fastrand::Rng::with_seed(seed));
+    });
+}
 
 /// `_c_<uuid>-`: what the name of every node made by the logical create `id` begins with.
 pub fn prefix(id: Uuid) -> String {
@@ -19,7 +43,7 @@ pub fn prefix(id: Uuid) -> String {
 /// which its creator may know its nodes.
 pub(crate) fn another(id: Uuid) -> Uuid {
     const VERSION: usize = 6;
-    let mut bytes = Uuid::new_v4().into_bytes();
+    let mut bytes = random_id().into_bytes();
     bytes[VERSION] = (id.as_bytes()[VERSION] & 0xf0) | (bytes[VERSION] & 0x0f);
     Uuid::from_bytes(bytes)
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, IntoPath, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -266,7 +266,7 @@ impl CyclicBarrier {
                     continue;
                 }
             };
-            let name = format!("{place}-{}", Uuid::new_v4());
+            let name = format!("{place}-{}", random_id());
             let node = self.members.as_path();
             let node = OwnNode::planned(&client, child(node, &name), session);
             let mut join = client.multi();

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use uuid::Uuid;
 use zk_client::ZPath;
+use zk_client::protected::random_id;
 
 use super::uri_spec::UriSpec;
 use crate::error::{Error, ErrorKind};
@@ -99,7 +99,7 @@ impl<T> ServiceInstance<T> {
         ServiceInstanceBuilder {
             instance: Self {
                 name: name.into(),
-                id: Uuid::new_v4().to_string(),
+                id: random_id().to_string(),
                 address: None,
                 port: None,
                 ssl_port: None,

@@ -9,7 +9,7 @@ use zk_client::protected;
 
 /// The UUID for the name of one node of somebody who is movable, or is not.
 pub(crate) fn new_id(movable: bool) -> Uuid {
-    let random = Uuid::new_v4();
+    let random = protected::random_id();
     if movable {
         Builder::from_custom_bytes(random.into_bytes()).into_uuid()
     } else {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::frame::DEFAULT_MAX_FRAME;
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
@@ -69,7 +70,7 @@ impl OwnNode {
     ///
     /// Safe: the node is deleted in the background.
     pub(crate) async fn create_unique(client: &Client, parent: ZPath<'_>) -> Result<Self, Error> {
-        let path = child(parent, &Uuid::new_v4().to_string());
+        let path = child(parent, &random_id().to_string());
         let mut node = Self {
             client: client.clone(),
             path: ZPathBuf::new(path).expect("a UUID is a name"),

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
@@ -143,10 +144,7 @@ impl Receipts {
             // It went with its session.
             receipt.node.forget();
         }
-        let path = child(
-            self.parent.as_path(),
-            &format!("{PREFIX}{}", Uuid::new_v4()),
-        );
+        let path = child(self.parent.as_path(), &format!("{PREFIX}{}", random_id()));
         Receipt {
             node: OwnNode::planned(&self.client, path, session),
             version: None,

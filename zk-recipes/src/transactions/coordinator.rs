@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::nodes::{Key, Nodes};
@@ -216,7 +216,7 @@ impl TransactionBuilder {
             return Err(Error::new(path, ErrorKind::BadMembers(none)));
         }
         let record = Record {
-            mark: Uuid::new_v4(),
+            mark: random_id(),
             limit: self.limit.min(LONGEST),
             votes,
             decision: None,

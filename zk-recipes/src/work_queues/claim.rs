@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
-use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
@@ -70,7 +70,7 @@ impl Claims {
         let mut connection = self.connection.clone();
         // A create that has to be repeated is recognised by its bytes: other consumers of this session try the same item.
         let default = client.default_data();
-        let data = [&default[..], b" ", Uuid::new_v4().to_string().as_bytes()].concat();
+        let data = [&default[..], b" ", random_id().to_string().as_bytes()].concat();
         let data = Bytes::from(data);
         let (token, mut read) = loop {
             connection.mark_seen();

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use uuid::Uuid;
+use zk_client::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder};
@@ -378,7 +378,7 @@ impl<Q: Queue> Follower<Q> {
     }
 
     async fn add(&self) -> Result<(), zk_client::Error> {
-        let path = child(self.path.as_path(), &format!("queue-{}", Uuid::new_v4()));
+        let path = child(self.path.as_path(), &format!("queue-{}", random_id()));
         let path = ZPathBuf::new(path).expect("a UUID is a name");
         make_path(&self.client, &path).await
     }
