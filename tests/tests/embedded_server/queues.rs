@@ -275,3 +275,23 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
     }
     assert_eq!(left, [0, 0], "tasks without and with a consumer");
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let client = server.proxy().client(TIMEOUT).await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    queue.put("1").await.unwrap();
+    let mut idle = queue.consume();
+    let _first = idle.next().await.unwrap().unwrap();
+    // Polling again at once makes the consumer prefetch, and cancelling leaves it idle.
+    assert!(testkit::cancel::drop_after(idle.next(), 1).await.is_none());
+    queue.put("2").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let claims = client.get_children("/jobs-locks").await.unwrap().names;
+    let claims = claims.iter().filter(|name| name.starts_with("queue-"));
+    assert_eq!(claims.count(), 2, "the second item was not prefetched");
+
+    let second = testkit::wait::soon(queue.consume().next()).await;
+    assert_eq!(second.unwrap().unwrap().data(), "2");
+}

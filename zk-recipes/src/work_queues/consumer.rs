@@ -212,13 +212,14 @@ impl Worker {
             if is_asked && self.looked.elapsed() >= CLAIMS && self.backlog.others_have_some() {
                 self.look_at_claims().await?;
             }
-            // What was taken out of the queue stays here: it would lose its place.
+            let is_short = self.fill().await?;
+            // After `fill`, so that the timer covers what it prefetched. An item that was already
+            // taken out of the queue is not given back: it would lose its place.
             let unasked = if self.at_most_once {
                 None
             } else {
                 shelf.tidy()
             };
-            let is_short = self.fill().await?;
             let others = is_asked && self.backlog.others_have_some();
             let others = others.then(|| CLAIMS.saturating_sub(self.looked.elapsed()));
             let later = is_short.then(|| self.backlog.next_in(self.now()));
