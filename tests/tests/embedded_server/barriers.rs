@@ -127,8 +127,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
         .unwrap_or_else(|_| panic!("a member hangs; seed {seed}"));
     for (wire, weather) in weathers {
         weather.abort();
-        wire.silence(false);
-        wire.pretend_read_only(false);
+        wire.heal();
         wire.cut();
     }
     let log = std::mem::take(&mut *log.lock().unwrap());
@@ -220,8 +219,7 @@ async fn an_hour_of_entering_and_leaving() {
     }
     for (wire, weather) in weathers {
         weather.abort();
-        wire.silence(false);
-        wire.pretend_read_only(false);
+        wire.heal();
         wire.cut();
     }
     let entered = *entered.lock().unwrap();

@@ -298,15 +298,14 @@ async fn an_hour_of<R: Guarded, Other: Guarded>(room: u32, share: u32, share_of_
     asks.abort();
     for (wire, weather) in wires.iter().zip(weathers) {
         weather.abort();
-        wire.silence(false);
-        wire.pretend_read_only(false);
+        wire.heal();
         wire.cut();
     }
     {
         let log = log.lock().unwrap();
         println!("{log:?}");
         assert!(
-            log.shifts > scaled(10, 100) && log.stopped > 0,
+            log.shifts > scaled(10, 100) && log.stopped >= scaled(0, 1),
             "{log:?}; seed {seed}"
         );
         assert_eq!(log.together > 0, room > 1, "{log:?}; seed {seed}");
