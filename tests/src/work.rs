@@ -56,9 +56,14 @@ impl SharedBook {
             !book.done.contains(item) || book.ended.contains(&session),
             "{item} comes again after it was acknowledged"
         );
-        let other = book.working.insert(item.to_owned(), session);
-        let lives = other.is_some_and(|other| other == session || !book.ended.contains(&other));
-        assert!(!lives, "two work on {item}");
+        let other = book.working.get(item).copied();
+        assert_ne!(other, Some(session), "one session works on {item} twice");
+        // A killed session may begin after its successor, and must not hide that one's claim.
+        if other.is_none_or(|other| book.ended.contains(&other)) {
+            book.working.insert(item.to_owned(), session);
+        } else {
+            assert!(book.ended.contains(&session), "two work on {item}");
+        }
         AtWork(item.to_owned(), session, self)
     }
 }

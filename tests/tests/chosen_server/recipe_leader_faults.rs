@@ -56,31 +56,30 @@ async fn curator_3_a_latch_that_is_closed_at_any_moment_leaves_nothing() {
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG).await;
     proxy.delay(Direction::ToClient, SLOW);
-    for others_lead in [false, true] {
+    // The drops come last: a dropped latch's node may appear, briefly, during the next case.
+    for (dropped, others_lead) in [(false, false), (false, true), (true, false), (true, true)] {
         let leader = others_lead.then(|| latch(&watcher, &fixture, "leader"));
         if let Some(leader) = &leader {
             until_position(leader, 0).await;
         }
         for sent in 0..6 {
-            for dropped in [false, true] {
-                let before = requests(&proxy);
-                let latch = latch(&client, &fixture, "");
-                // Whoever leads or waits sends nothing more.
-                let sends = eventually("the next request", PATIENCE, async || {
-                    (requests(&proxy) >= before + sent).then_some(())
-                });
-                drop(tokio::time::timeout(SLOW * 5, sends).await);
-                if dropped {
-                    drop(latch);
-                } else {
-                    soon(latch.close()).await.unwrap();
-                    let left = fixture.children(&watcher).await.len();
-                    assert_eq!(left, usize::from(others_lead), "after {sent} requests");
-                }
-                fixture
-                    .until_children(&watcher, usize::from(others_lead))
-                    .await;
+            let before = requests(&proxy);
+            let latch = latch(&client, &fixture, "");
+            // Whoever leads or waits sends nothing more.
+            let sends = eventually("the next request", PATIENCE, async || {
+                (requests(&proxy) >= before + sent).then_some(())
+            });
+            drop(tokio::time::timeout(SLOW * 5, sends).await);
+            if dropped {
+                drop(latch);
+            } else {
+                soon(latch.close()).await.unwrap();
+                let left = fixture.children(&watcher).await.len();
+                assert_eq!(left, usize::from(others_lead), "after {sent} requests");
             }
+            fixture
+                .until_children(&watcher, usize::from(others_lead))
+                .await;
         }
         drop(leader);
         fixture.until_clean(&watcher).await;
