@@ -30,6 +30,7 @@ pub struct Simulated(Arc<Server>);
 #[derive(Debug)]
 struct Server {
     started: Instant,
+    has_jitter: bool,
     state: Mutex<State>,
     /// Notified when the engine's next deadline may have changed.
     deadline_changed: Notify,
@@ -70,6 +71,7 @@ impl Simulated {
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
             started: Instant::now(),
+            has_jitter: std::env::var_os("ZK_TEST_JITTER").is_some(),
             state: Mutex::new(State {
                 engine: Engine::new(config, database, Time::default()),
                 outputs: BTreeMap::new(),
@@ -194,6 +196,24 @@ impl Server {
         self.with(|engine, _, _| engine.detach(conn));
     }
 
+    /// Delays a request or a reply at random, to explore the interleavings of a real network.
+    async fn jitter(&self) {
+        if !self.has_jitter {
+            return;
+        }
+        let up_to = |ms| tokio::time::sleep(Duration::from_millis(fastrand::u64(..ms)));
+        match fastrand::u8(..100) {
+            0 => up_to(150).await,
+            1..30 => up_to(5).await,
+            30..60 => {
+                for _ in 0..fastrand::u8(..10) {
+                    tokio::task::yield_now().await;
+                }
+            }
+            _ => {}
+        }
+    }
+
     async fn serve(self: Arc<Self>, stream: DuplexStream) {
         let (conn, mut output) = self.attach();
         let (mut reader, mut writer) = tokio::io::split(stream);
@@ -202,7 +222,10 @@ impl Server {
             while let Ok(1..) = reader.read_buf(&mut buffer).await {
                 loop {
                     match decoder.decode(&mut buffer) {
-                        Ok(Some(frame)) => self.handle(conn, &frame),
+                        Ok(Some(frame)) => {
+                            self.jitter().await;
+                            self.handle(conn, &frame);
+                        }
                         Ok(None) => break,
                         Err(_) => return,
                     }
@@ -211,6 +234,7 @@ impl Server {
         };
         let write = async {
             while let Some(bytes) = output.recv().await {
+                self.jitter().await;
                 if writer.write_all(&bytes).await.is_err() {
                     // The client has closed. `read` finishes after its remaining requests.
                     std::future::pending::<()>().await;

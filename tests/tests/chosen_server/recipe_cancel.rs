@@ -254,7 +254,8 @@ async fn changes_are_told_however_often_the_question_is_dropped() {
         let all_told = async {
             while !known.iter().eq(members.iter().map(GroupMember::id)) {
                 let Some(change) = drop_after(changes.next(), 1).await else {
-                    tokio::task::yield_now().await;
+                    // A yield would keep virtual time from advancing.
+                    tokio::time::sleep(Duration::from_millis(1)).await;
                     continue;
                 };
                 let change = change.expect("the stream goes on").unwrap();
