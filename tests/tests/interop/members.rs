@@ -10,7 +10,7 @@ use testkit::wait::{PATIENCE, blocking, eventually, soon};
 use tests::mixed::Kind::{Apache, Ours};
 use tests::mixed::{Kind, Mixed};
 use tests::promises;
-use zk_client::{Client, CreateMode, Outcome};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
 async fn serve_together(kinds: &[Kind], observers: usize) {
@@ -388,4 +388,41 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
         }
     }
     are_equal(&ensemble).await;
+}
+
+/// Apache ZooKeeper sends these rejections ahead of the replies to earlier requests.
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn early_rejections_do_not_break_the_connection() {
+    let apache = Distribution::chosen().unwrap();
+    let settings = "enableEagerACLCheck=true\nreadonlymode.enabled=true\nlocalSessionsEnabled=true";
+    let mut ensemble = Mixed::prepare(settings, Some(&apache), 2, 0);
+    ensemble.run(0, Apache).await;
+    let client = Client::builder(ensemble.addr(0)).unwrap();
+    let client = client.allow_read_only(true).connect().await.unwrap();
+    for _ in 0..200 {
+        let (read, write) =
+            tokio::join!(biased; client.get_data("/").send(), client.set_data("/", "").send());
+        assert_eq!(write.unwrap_err().code(), Some(ErrorCode::NOT_READ_ONLY));
+        read.unwrap();
+    }
+
+    ensemble.run(1, Apache).await;
+    ensemble.until_all_serve().await;
+    let client = Client::connect(ensemble.addr(0)).await.unwrap();
+    let read_only = vec![Acl {
+        perms: Perms::READ,
+        id: Id::anyone(),
+    }];
+    client
+        .create("/forbidden", "")
+        .acl(read_only)
+        .await
+        .unwrap();
+    for _ in 0..20 {
+        let write = |path| client.set_data(path, "").send();
+        let (allowed, forbidden) = tokio::join!(biased; write("/"), write("/forbidden"));
+        assert_eq!(forbidden.unwrap_err().code(), Some(ErrorCode::NO_AUTH));
+        allowed.unwrap();
+    }
 }

@@ -18,6 +18,18 @@ use crate::session::SessionState;
 /// Why a frame cannot be from a ZooKeeper server.
 pub(super) type Broken = &'static str;
 
+/// Errors that Apache ZooKeeper sends ahead of the replies to earlier requests. Reported as a
+/// connection loss, the rejected request would be retried forever on a busy client.
+const EARLY_REJECTIONS: [ErrorCode; 4] = [
+    // `UnimplementedRequestProcessor`
+    ErrorCode::UNIMPLEMENTED,
+    // `ReadOnlyRequestProcessor`
+    ErrorCode::NOT_READ_ONLY,
+    // `ZooKeeperServer.authWriteRequest`, with `enableEagerACLCheck`
+    ErrorCode::NO_AUTH,
+    ErrorCode::INVALID_ACL,
+];
+
 /// What follows a reply's header.
 pub(super) enum Body {
     Whole(Bytes),
@@ -133,15 +145,17 @@ impl<S: ReplyTo> SessionCore<S> {
             // Credentials prove nothing: a server answers them without a look at the session.
             Xid::AUTH => self.authenticated(header.err),
             xid => {
-                let sent = match header.err {
-                    // Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline
-                    // (`UnimplementedRequestProcessor`) and closes the connection. Reported as a
-                    // connection loss, the request would be retried forever on a busy client.
-                    ErrorCode::UNIMPLEMENTED => self.requests.rejected(xid),
-                    _ => self.requests.answered(xid),
-                };
-                let sent = sent.ok_or("a reply to no request, or out of turn")?;
-                self.reply(now, header, body, sent)
+                if let Some(sent) = self.requests.answered(xid) {
+                    return self.reply(now, header, body, sent);
+                }
+                let sent = EARLY_REJECTIONS
+                    .contains(&header.err)
+                    .then(|| self.requests.rejected(xid))
+                    .flatten()
+                    .ok_or("a reply to no request, or out of turn")?;
+                // Notifications up to this zxid may still be behind the requests that it overtook.
+                let zxid = Zxid(0);
+                self.reply(now, ReplyHeader { zxid, ..header }, body, sent)
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Requests: those not sent yet, and those sent and not answered, in the order of sending.
 //!
-//! Replies come in the order of requests, so matching is: the oldest one, and its xid must agree. A request is sent once,
-//! on one connection; when that is lost the request is answered with an unknown outcome (fs C1). It must not know watches.
+//! Replies come in the order of requests, except for a few rejections, so a reply must match the oldest xid.
+//! A request is sent once, on one connection; when that is lost the request is answered with an unknown outcome (fs C1). It must not know watches.
 
 use std::collections::VecDeque;
 

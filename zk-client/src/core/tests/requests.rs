@@ -166,3 +166,27 @@ fn unimplemented_reply_may_overtake_earlier_requests() {
         (ErrorKind::ConnectionLost, Outcome::Unknown)
     ));
 }
+
+#[test]
+fn only_early_rejections_may_overtake_on_a_connection_that_stays_open() {
+    use ErrorCode as E;
+    for code in [E::NOT_READ_ONLY, E::NO_AUTH, E::INVALID_ACL] {
+        let mut script = Script::live(config(1));
+        let read = script.submit(OpCode::GET_DATA, "/a", None);
+        let write = script.submit(OpCode::SET_DATA, "/a", None);
+        script.receive(&reply(2, 9, code));
+        let failure = script.failure(write);
+        assert!(matches!(failure, (ErrorKind::Server(got), Outcome::NotDone) if *got == code));
+        script.receive(&reply(1, 7, E::OK));
+        assert!(script.answer(read).unwrap().is_ok());
+        assert_eq!(script.states(), []);
+    }
+    for code in [E::OK, E::NO_NODE] {
+        let mut script = Script::live(config(1));
+        script.submit(OpCode::GET_DATA, "/a", None);
+        script.submit(OpCode::SET_DATA, "/a", None);
+        script.receive(&reply(2, 9, code));
+        let suspended = SessionState::Suspended { session: SESSION };
+        assert_eq!(script.states(), [suspended]);
+    }
+}
