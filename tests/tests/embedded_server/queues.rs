@@ -7,14 +7,14 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::scaled;
-use testkit::wait::eventually;
+use testkit::wait::{eventually, soon};
 use tests::backend::Connect as _;
 use tests::simulated::Simulated;
 use tests::work::{SharedBook, work};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use zk_client::{Client, SessionState};
-use zk_recipes::{DistributedQueue, ErrorKind};
+use zk_client::{Acl, Client, Id, Perms, SessionState};
+use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
 
 use super::storm::{STEP, TIMEOUT, ms, run_time, weather};
 use testkit::seed;
@@ -285,13 +285,85 @@ async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
     let mut idle = queue.consume();
     let _first = idle.next().await.unwrap().unwrap();
     // Polling again at once makes the consumer prefetch, and cancelling leaves it idle.
-    assert!(testkit::cancel::drop_after(idle.next(), 1).await.is_none());
+    assert!(drop_after(idle.next(), 1).await.is_none());
     queue.put("2").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let claims = client.get_children("/jobs-locks").await.unwrap().names;
     let claims = claims.iter().filter(|name| name.starts_with("queue-"));
     assert_eq!(claims.count(), 2, "the second item was not prefetched");
 
-    let second = testkit::wait::soon(queue.consume().next()).await;
+    let second = soon(queue.consume().next()).await;
     assert_eq!(second.unwrap().unwrap().data(), "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_consumer_gives_back_prefetched_items() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let client = server.proxy().client(TIMEOUT).await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    queue.put("1").await.unwrap();
+    let narrow = server.proxy().builder(TIMEOUT);
+    let narrow = narrow.max_request_bytes(4_096).max_reply_bytes(0);
+    let narrow = narrow.connect().await.unwrap();
+    let mut failed = DistributedQueue::new(&narrow, "/jobs").unwrap().consume();
+    let _first = failed.next().await.unwrap().unwrap();
+    assert!(drop_after(failed.next(), 1).await.is_none());
+    // It prefetches both items, and fails because the second exceeds its reply limit.
+    queue.put_all(["2", &"x".repeat(20_000)]).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    failed.next().await.unwrap().unwrap_err();
+
+    let mut consumer = queue.consume();
+    let mut sizes = BTreeSet::new();
+    for _ in 0..2 {
+        let item = soon(consumer.next()).await.unwrap().unwrap();
+        sizes.insert(item.data().len());
+        item.ack().await.unwrap();
+    }
+    assert_eq!(sizes, [1, 20_000].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn sharded_consumer_polls_the_other_shards_after_one_fails() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let client = server.proxy().client(TIMEOUT).await;
+    client
+        .create("/jobs/queue-a", "")
+        .with_parents()
+        .await
+        .unwrap();
+    for shard in ["/jobs/queue-b", "/jobs/queue-c"] {
+        let queue = DistributedQueue::builder(&client, shard).lock_path("/receipts");
+        queue.build().unwrap().put_all(["1", "2"]).await.unwrap();
+    }
+    // Shard b cannot be claimed.
+    let read_only = vec![Acl {
+        perms: Perms::READ,
+        id: Id::anyone(),
+    }];
+    client.create("/jobs-locks", "").await.unwrap();
+    client
+        .create("/jobs-locks/queue-b", "")
+        .acl(read_only)
+        .await
+        .unwrap();
+    let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/jobs")
+        .start()
+        .unwrap();
+    let mut consumer = sharder.consume();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(drop_after(consumer.next(), 1).await.is_none());
+    tokio::time::sleep(Duration::from_millis(100)).await;
+
+    consumer.next().await.unwrap().unwrap_err();
+    let started = Instant::now();
+    for expected in ["1", "2"] {
+        let item = soon(consumer.next()).await.unwrap().unwrap();
+        assert_eq!(item.data(), expected);
+        item.ack().await.unwrap();
+    }
+    assert!(
+        started.elapsed() < Duration::from_secs(1),
+        "shard c was skipped"
+    );
 }

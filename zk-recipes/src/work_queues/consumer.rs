@@ -158,15 +158,18 @@ impl Worker {
             mut returns,
             watch,
             shelf,
+            at_most_once,
             ..
         } = self;
         drop(watch);
         // After an error the user may still take what is on the shelf.
         while !shelf.state().is_closed {
+            let unasked = tidy(&shelf, at_most_once);
             tokio::select! {
                 biased;
                 Some(returned) = returns.recv() => claims.give_back(&returned).await,
                 () = shelf.asked.notified() => {}
+                () = sleep(unasked) => {}
             }
         }
         for delivery in shelf.clear() {
@@ -182,12 +185,6 @@ impl Worker {
     async fn work(&mut self) -> Result<(), Setback> {
         let mut wait = Some(Duration::ZERO);
         loop {
-            let time = async {
-                match wait {
-                    Some(wait) => tokio::time::sleep(wait).await,
-                    None => std::future::pending().await,
-                }
-            };
             let shelf = Arc::clone(&self.shelf);
             tokio::select! {
                 biased;
@@ -196,7 +193,7 @@ impl Worker {
                     self.note(event.ok_or(Setback::Closed)??);
                 }
                 Some(returned) = self.returns.recv() => self.take_back(returned).await,
-                () = time => {}
+                () = sleep(wait) => {}
             }
             if let Ok(returned) = self.returns.try_recv() {
                 self.take_back(returned).await;
@@ -212,21 +209,14 @@ impl Worker {
             if is_asked && self.looked.elapsed() >= CLAIMS && self.backlog.others_have_some() {
                 self.look_at_claims().await?;
             }
-            let is_short = self.fill().await?;
-            // After `fill`, so that the timer covers what it prefetched. An item that was already
-            // taken out of the queue is not given back: it would lose its place.
-            let unasked = if self.at_most_once {
-                None
-            } else {
-                shelf.tidy()
-            };
+            let ran_dry = self.fill().await?;
+            // After `fill`, so that the timer covers what it prefetched.
+            let unasked = tidy(&shelf, self.at_most_once);
             let others = is_asked && self.backlog.others_have_some();
             let others = others.then(|| CLAIMS.saturating_sub(self.looked.elapsed()));
-            let later = is_short.then(|| self.backlog.next_in(self.now()));
-            wait = [unasked, others, later.flatten()]
-                .into_iter()
-                .flatten()
-                .min();
+            // Measured from the same instant, or an item that became due since would get no timer.
+            let later = ran_dry.and_then(|now| self.backlog.next_in(now));
+            wait = [unasked, others, later].into_iter().flatten().min();
         }
     }
 
@@ -298,8 +288,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Claims what is asked for; true if there was less than that.
-    async fn fill(&mut self) -> Result<bool, Setback> {
+    /// Claims as many items as the user wants. If there are too few, returns when none was available.
+    async fn fill(&mut self) -> Result<Option<Now>, Setback> {
         loop {
             let now = self.shelf.now();
             let mut wanted = self.shelf.state().wanted(now);
@@ -308,12 +298,13 @@ impl Worker {
                 wanted = wanted.min(1) * usize::from(self.shelf.state().waiting.is_some());
             }
             if wanted == 0 {
-                return Ok(false);
+                return Ok(None);
             }
             let random = fastrand::u32(..) as usize;
-            let next = self.backlog.next(wanted, self.now(), random);
+            let now = self.now();
+            let next = self.backlog.next(wanted, now, random);
             if next.is_empty() {
-                return Ok(true);
+                return Ok(Some(now));
             }
             self.claim(next).await?;
         }
@@ -376,6 +367,20 @@ impl Worker {
         }
         self.backlog.tried(won, refused);
         failed.map_or(Ok(()), Err)
+    }
+}
+
+/// Gives back prefetched items that the user has not taken, and returns when to check again.
+fn tidy(shelf: &Shelf, at_most_once: bool) -> Option<Duration> {
+    // An item that was already taken out of the queue would lose its place.
+    if at_most_once { None } else { shelf.tidy() }
+}
+
+/// Sleeps forever on `None`.
+async fn sleep(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => tokio::time::sleep(duration).await,
+        None => std::future::pending().await,
     }
 }
 

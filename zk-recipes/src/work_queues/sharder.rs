@@ -452,7 +452,11 @@ impl<Q: Queue> ShardedConsumer<Q> {
             self.turn = place + 1;
             match self.consumers[place].1.poll(cx) {
                 Poll::Ready(Some(item)) => return Poll::Ready(Some(item)),
-                Poll::Ready(None) => drop(self.consumers.remove(place)),
+                Poll::Ready(None) => {
+                    drop(self.consumers.remove(place));
+                    // The indices have shifted, and every remaining consumer needs the waker.
+                    asked = 0;
+                }
                 Poll::Pending => asked += 1,
             }
         }
