@@ -58,8 +58,8 @@ const READY: &str = "ready";
 /// UUID, as members are, do not count. A clone is the same instance.
 ///
 /// The last member to [`leave`](Inside::leave) deletes the persistent node `<path>/ready`. If that member
-/// crashes or is dropped instead, the node remains, as in Curator. The next member deletes it and is
-/// not admitted by it.
+/// crashes, times out or is dropped instead, the node remains, as in Curator. The next member deletes
+/// it and is not admitted by it.
 ///
 /// For work in steps take a [`CyclicBarrier`](crate::CyclicBarrier): it needs fewer requests for each, and knows its members.
 #[derive(Clone, Debug)]
