@@ -285,7 +285,7 @@ async fn changes_are_told_however_often_the_question_is_dropped() {
                             return;
                         }
                     }
-                    tokio::task::yield_now().await;
+                    tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
             soon(told).await;

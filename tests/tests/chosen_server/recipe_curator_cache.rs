@@ -301,7 +301,7 @@ async fn curator_476_it_ends_with_its_last_handle_or_with_its_client() {
 }
 
 /// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then closes
-/// the connection. Each cache must see its rejection, even behind another cache's reads.
+/// the connection. Each cache must see its rejection, even while a write is in flight.
 #[tokio::test]
 async fn caches_on_one_busy_client_all_fall_back_to_one_shot_watches() {
     let fixture = fixture("fallback").await;
@@ -309,6 +309,8 @@ async fn caches_on_one_busy_client_all_fall_back_to_one_shot_watches() {
     let client = proxy.client(LONG).await;
     client.create(&fixture.path, "").await.unwrap();
     proxy.pretend_old(true);
+    // Otherwise the writes would keep virtual time from advancing.
+    proxy.latency(std::time::Duration::from_millis(1));
     let caches = async {
         for _ in 0..3 {
             let cache = CuratorCache::start(&client, &fixture.path).unwrap();
