@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::wait::{PATIENCE, blocking, eventually};
-use zk_client::{Client, IntoPath, SessionState, Stat};
+use testkit::wait::{PATIENCE, blocking, eventually, settled};
+use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
 use zk_recipes::{InterProcessMutex, Participant};
 
@@ -162,4 +162,21 @@ pub async fn until_state(client: &Client, wanted: impl FnMut(&SessionState) -> b
         .await
         .expect("the state in time")
         .expect("a client");
+}
+
+/// Waits until the client's recipes stop sending requests, and returns how many they have sent.
+///
+/// Each check is a round trip on the same connection, so a slow reply is not mistaken for silence.
+///
+/// # Panics
+/// If they do not stop, or the connection is lost.
+pub async fn settled_requests(client: &Client, proxy: &Proxy) -> usize {
+    settled("requests", async || {
+        // No recipe reads ACLs.
+        client.get_acl("/").await.expect("a connection");
+        let mut requests = proxy.requests();
+        requests.retain(|op| ![OpCode::PING, OpCode::GET_ACL].contains(op));
+        requests.len()
+    })
+    .await
 }

@@ -58,7 +58,7 @@ impl SharedBook {
         );
         let other = book.working.get(item).copied();
         assert_ne!(other, Some(session), "one session works on {item} twice");
-        // A killed session may begin after its successor, and must not hide that one's claim.
+        // A killed session may begin after its successor, and must not hide the successor's claim.
         if other.is_none_or(|other| book.ended.contains(&other)) {
             book.working.insert(item.to_owned(), session);
         } else {

@@ -76,7 +76,12 @@ async fn questions_that_are_dropped_leave_no_watch() {
     );
     soon(barrier.set()).await.unwrap();
     // Everything that stays has its watches.
-    let watches = settled("watches", async || fixture.watches().await).await;
+    let watches = settled("watches", async || {
+        // A round trip, so that a slow reply is not mistaken for silence.
+        client.sync("/").await.unwrap();
+        fixture.watches().await
+    })
+    .await;
     ask![
         waits.participants(),
         waits.leader(),

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use testkit::wait::{PATIENCE, eventually, settled, soon};
 use tests::backend::Connect as _;
-use tests::recipe_fixture::{LONG, RecipeFixture};
+use tests::recipe_fixture::{LONG, RecipeFixture, settled_requests};
 use tests::work::text;
 use tokio::task::JoinSet;
-use zk_client::{Client, OpCode};
+use zk_client::Client;
 use zk_recipes::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
     DistributedQueue, Error, ErrorKind, QueueConsumer,
@@ -595,6 +595,7 @@ async fn a_consumer_that_is_not_asked_is_quiet() {
     soon(queue.put_all(&items).send()).await.unwrap();
     let mut consumer = queue.consume();
     drain(&mut consumer, 100).await;
+    settled_requests(&ours, &proxy).await;
     // What was claimed ahead is given back, and nothing is claimed instead.
     let claims = format!("{}-locks", fixture.path);
     eventually("no claims", PATIENCE, async || {
@@ -605,13 +606,10 @@ async fn a_consumer_that_is_not_asked_is_quiet() {
             .then_some(())
     })
     .await;
-    let requests = || {
-        let requests = proxy.requests();
-        requests.iter().filter(|op| **op != OpCode::PING).count()
-    };
-    let before = settled("requests", async || requests()).await;
+    let before = settled_requests(&ours, &proxy).await;
     tokio::time::sleep(2 * UNASKED).await;
-    assert_eq!(requests(), before, "requests that nobody asked for");
+    let after = settled_requests(&ours, &proxy).await;
+    assert_eq!(after, before, "an idle consumer sent requests");
     assert_eq!(drain(&mut consumer, 200).await, items[100..]);
 }
 

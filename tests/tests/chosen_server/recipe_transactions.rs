@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use testkit::cancel::{dropped, every_way};
 use testkit::proxy::{Direction, Reach};
-use testkit::wait::{PATIENCE, eventually, settled, soon};
-use tests::recipe_fixture::{LONG, RecipeFixture};
+use testkit::wait::{PATIENCE, eventually, soon};
+use tests::recipe_fixture::{LONG, RecipeFixture, settled_requests};
 use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
 use zk_recipes::{
@@ -58,6 +58,19 @@ async fn told(participant: &mut TransactionParticipant) -> DecidedTransaction {
 async fn waits(participant: &mut TransactionParticipant) {
     let task = tokio::time::timeout(BRIEFLY, participant.next()).await;
     assert!(task.is_err(), "{task:?}");
+}
+
+/// Polls a participant that has no task until it stops sending requests, and returns their number.
+async fn requests_when_idle(
+    participant: &mut TransactionParticipant,
+    client: &Client,
+    proxy: &testkit::proxy::Proxy,
+) -> usize {
+    tokio::select! {
+        biased;
+        task = participant.next() => panic!("{task:?}"),
+        requests = settled_requests(client, proxy) => requests,
+    }
 }
 
 type Told = BTreeMap<String, TransactionDecision>;
@@ -382,22 +395,17 @@ async fn fs_r15_others_cost_nothing() {
     }
     let mut stock = participant(&fixture, &concerned, "stock");
     waits(&mut stock).await;
-    let requests = |proxy: &testkit::proxy::Proxy| {
-        let requests = proxy.requests().into_iter();
-        requests.filter(|op| *op != OpCode::PING).count()
-    };
-    let before = settled("requests", async || {
-        (requests(&unconcerned), requests(&proxy))
-    });
-    let before = before.await;
+    let bystander_before = requests_when_idle(&mut shipping, &bystander, &unconcerned).await;
+    let before = requests_when_idle(&mut stock, &concerned, &proxy).await;
     let only = coordinator.begin("own").participant("stock", "3");
     let transaction = soon(only.start()).await.unwrap();
     asked(&mut stock).await.yes().await.unwrap();
     told(&mut stock).await.applied().await.unwrap();
     assert!(finished(&transaction).await.is_committed());
-    assert_eq!(requests(&unconcerned), before.0, "others were woken");
+    let bystander_after = requests_when_idle(&mut shipping, &bystander, &unconcerned).await;
+    assert_eq!(bystander_after, bystander_before, "others were woken");
     // Read what is asked; read the record and the own node, and vote; read the decision; delete the own node.
-    assert_eq!(requests(&proxy) - before.1, 6);
+    assert_eq!(settled_requests(&concerned, &proxy).await - before, 6);
     for transaction in coordinator.open().await.unwrap() {
         client
             .delete(format!(
