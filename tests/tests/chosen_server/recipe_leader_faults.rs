@@ -65,7 +65,7 @@ async fn curator_3_a_latch_that_is_closed_at_any_moment_leaves_nothing() {
         for sent in 0..6 {
             let before = requests(&proxy);
             let latch = latch(&client, &fixture, "");
-            // Whoever leads or waits sends nothing more.
+            // A latch that is leading or waiting sends no further requests.
             let sends = eventually("the next request", PATIENCE, async || {
                 (requests(&proxy) >= before + sent).then_some(())
             });

@@ -1,7 +1,8 @@
 //! Requests: those not sent yet, and those sent and not answered, in the order of sending.
 //!
-//! Replies come in the order of requests, except for a few rejections, so a reply must match the oldest xid.
-//! A request is sent once, on one connection; when that is lost the request is answered with an unknown outcome (fs C1). It must not know watches.
+//! Replies arrive in request order, except for a few rejections, so a reply must match the oldest
+//! xid. A request is sent once, on one connection; if that is lost, the request fails with an
+//! unknown outcome (fs C1). This module is independent of watches.
 
 use std::collections::VecDeque;
 
