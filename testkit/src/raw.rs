@@ -378,7 +378,11 @@ impl RawConnection {
 }
 
 impl Reply {
-    fn decode(frame: &Bytes) -> Result<Self, zk_proto::DecodeError> {
+    /// Splits a frame into its header and body.
+    ///
+    /// # Errors
+    /// If the frame is shorter than a header.
+    pub fn decode(frame: &Bytes) -> Result<Self, zk_proto::DecodeError> {
         let mut reader = Reader::new(frame, "Reply");
         let header = ReplyHeader::decode(&mut reader)?;
         let body = reader.rest();

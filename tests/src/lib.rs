@@ -26,6 +26,7 @@ pub mod cached;
 pub mod differential;
 pub mod embedded;
 pub mod ensemble;
+pub mod fencing;
 pub mod members;
 pub mod mixed;
 pub mod promises;

@@ -142,8 +142,13 @@ impl Scene {
         }
         self.checks.end(&mut self.world)?;
         let history = self.checks.history();
-        let mut clients = self.clients.iter_mut();
-        clients.try_for_each(|client| client.end(history))
+        for client in &mut self.clients {
+            client.end(history)?;
+        }
+        self.world.detach_all();
+        self.world.run_until(self.world.now() + RECOVERY);
+        self.checks.look(&mut self.world)?;
+        Checks::all_expired(self.checks.history())
     }
 
     fn who_is_not_served(&self) -> String {

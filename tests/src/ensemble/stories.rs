@@ -125,3 +125,19 @@ fn lose_disk_and_power(scene: &mut Scene, steps: u64) -> Result<(), String> {
     scene.pass(term)?;
     scene.end()
 }
+
+/// Random runs rarely keep a partition for as long as the staleness bound of I14.
+#[test]
+fn long_partition_serves_no_stale_reads() {
+    // A follower, an observer, the leader, and the leader with the observer.
+    for (seed, group) in (0..).zip([&[0][..], &[3], &[2], &[2, 3]]) {
+        let mut scene = Scene::new(&mut Rng::with_seed(seed), 3, 1);
+        let held = no_panic(|| {
+            scene.pass(Duration::from_secs(1))?;
+            scene.world.isolate(group);
+            scene.pass(Duration::from_secs(7))?;
+            scene.end()
+        });
+        assert_eq!(held, Ok(()), "members {group:?} isolated");
+    }
+}

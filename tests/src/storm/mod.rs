@@ -19,7 +19,7 @@ use testkit::wait::{PATIENCE, blocking, eventually, soon};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::clients::{Scene, counter, creates, lock, register, sequence, watching};
+use self::clients::{Scene, counter, creates, lock, register, roaming, sequence, watching};
 use self::members::Members;
 use self::plan::{Change, Life, MEMBERS, Step};
 
@@ -55,6 +55,7 @@ pub async fn run(
     work.spawn(lock::run(scene.clone()));
     work.spawn(counter::run(scene.clone()));
     work.spawn(watching::run(scene.clone()));
+    work.spawn(roaming::run(scene.clone(), addrs));
     let begin = Instant::now();
     for step in plan {
         tokio::select! {

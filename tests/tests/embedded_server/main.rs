@@ -8,6 +8,7 @@ mod engine_golden;
 mod ensemble;
 mod ensemble_differs;
 mod ensemble_snapshots;
+mod fencing;
 mod hosts;
 mod leaders_killed;
 mod mutex;

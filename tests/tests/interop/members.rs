@@ -9,7 +9,7 @@ use testkit::dump;
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
 use tests::mixed::Kind::{Apache, Ours};
 use tests::mixed::{Kind, Mixed};
-use tests::promises;
+use tests::{fencing, promises};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
@@ -425,4 +425,24 @@ async fn early_rejections_do_not_break_the_connection() {
         assert_eq!(forbidden.unwrap_err().code(), Some(ErrorCode::NO_AUTH));
         allowed.unwrap();
     }
+}
+
+/// Apache's leader does not log session moves, so our follower must close what it cannot verify.
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn old_connections_are_fenced_under_an_apache_leader() {
+    let apache = Distribution::chosen().unwrap();
+    let mut ensemble = Mixed::start(Some(&apache), &[Ours, Ours, Apache], 0).await;
+    for to in 0..2 {
+        fencing::reconnect_with_a_write_in_flight(&ensemble, to).await;
+    }
+    fencing::delayed_write_after_leader_change(&mut ensemble).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
+    let apache = Distribution::chosen().unwrap();
+    let mut ensemble = Mixed::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
+    fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }

@@ -80,6 +80,8 @@ pub struct History {
     requests: BTreeSet<(SessionId, Xid)>,
     /// Data that clients have written, which are all different.
     data: BTreeMap<Bytes, Zxid>,
+    /// The highest sequence number under each parent.
+    sequences: BTreeMap<Box<str>, u32>,
 }
 
 /// A name in [`Children::names`].
@@ -104,6 +106,11 @@ fn version<T>(versions: Option<&Versions<T>>, zxid: Zxid) -> Option<&T> {
     let versions = versions?;
     let next = versions.partition_point(|(since, _)| *since <= zxid);
     Some(&versions[next.checked_sub(1)?].1)
+}
+
+/// Returns the ten-digit suffix of a sequential node.
+fn sequence_number(path: &str) -> Option<u32> {
+    path.get(path.len().checked_sub(10)?..)?.parse().ok()
 }
 
 fn before(zxid: Zxid) -> Zxid {
@@ -170,6 +177,12 @@ impl History {
         session.is_some_and(|session| session.ended.is_none())
     }
 
+    /// Returns the sessions that have not ended.
+    pub fn live_sessions(&self) -> impl Iterator<Item = SessionId> {
+        let sessions = self.sessions.keys().copied();
+        sessions.filter(|session| self.lives(*session))
+    }
+
     /// All nodes that there are now.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &Node)> {
         let nodes = self.nodes.iter();
@@ -191,8 +204,8 @@ impl History {
         }
         self.last = zxid;
         let session = header.client_id;
-        // The leader itself asks without a number.
-        if header.cxid != Xid(0) && !self.requests.insert((session, header.cxid)) {
+        // The leader's own transactions have no positive cxid.
+        if header.cxid.0 > 0 && !self.requests.insert((session, header.cxid)) {
             return Err(format!(
                 "I3: {zxid} is done for request {} of session {session}, as another one before",
                 header.cxid
@@ -288,6 +301,12 @@ impl History {
         let above = parent(path);
         if above != "/" && self.node(above, zxid).is_none() {
             return Err(format!("creates {path}, and its parent is not there"));
+        }
+        if let Some(number) = sequence_number(path)
+            && let Some(last) = self.sequences.insert(above.into(), number)
+            && last >= number
+        {
+            return Err(format!("creates {path} after sequence number {last} (I13)"));
         }
         let owner = match create.ephemeral {
             false => SessionId(0),

@@ -8,6 +8,10 @@
 //! | I9 | the order in which clients are answered, and what they read | [`Witness`] |
 //! | I10 | watches | [`Watching`], by which a [`Witness`] judges |
 //! | I11 | service after all faults | [`run`](super::run) |
+//! | I12 | a session's requests are ordered across its connections | [`Witness`] |
+//! | I13 | sequence numbers increase | [`History`] |
+//! | I14 | bounded staleness | [`Timeliness`] |
+//! | I15 | abandoned sessions expire | [`Checks`] |
 //!
 //! Each of them knows only what it is told, so that a short story is enough to see it fail.
 
@@ -16,6 +20,7 @@ mod lives;
 mod logs;
 #[cfg(test)]
 mod tests;
+mod timeliness;
 mod watching;
 mod witness;
 
@@ -28,6 +33,7 @@ use zk_server_lite::pipeline::Engine;
 pub use history::{Change, Children, History, Kind, Node, hash};
 pub use lives::Lives;
 pub use logs::{Kept, Logs};
+pub use timeliness::Timeliness;
 pub use watching::{Event, Watching};
 pub use witness::{Answer, Asked, Got, Read, Told, Witness, Write};
 
@@ -118,6 +124,17 @@ impl Checks {
             }
         }
         Ok(())
+    }
+
+    /// Checks that no session is left, long after all clients have gone.
+    ///
+    /// # Errors
+    /// If one is.
+    pub fn all_expired(history: &History) -> Result<(), String> {
+        match history.live_sessions().next() {
+            Some(session) => Err(format!("I15: abandoned session {session} never expired")),
+            None => Ok(()),
+        }
     }
 
     /// Compares a whole tree with the history. Returns a digest of its access lists, of which the history knows nothing.

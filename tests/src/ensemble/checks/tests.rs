@@ -520,3 +520,50 @@ fn i8_a_session_that_was_refused_lives() {
     let ended = history(&[Txn::CloseSession { paths: None }]).unwrap();
     judge(&ended, refused()).unwrap();
 }
+
+#[test]
+fn i12_write_from_old_connection_commits_after_new_connection_was_served() {
+    let write = Asked::Write(Write::Set {
+        path: "/a".to_owned(),
+        data: Bytes::from_static(b"two"),
+        version: -1,
+    });
+    let reconnect = |session, zxid, data| {
+        let read = answer(zxid, read(false), ErrorCode::OK, a(zxid, data));
+        let lost = Told::Lost(vec![write.clone()]);
+        judge(&story(), [lost, Told::Session(session), read])
+    };
+    reconnect(SESSION, 3, "two").unwrap();
+    fails(reconnect(SESSION, 2, "one"), "I12");
+    // Requests of different sessions are not ordered.
+    reconnect(SessionId(SESSION.0 + 1), 2, "one").unwrap();
+}
+
+#[test]
+fn i13_sequence_number_is_reused() {
+    let (first, second) = ("/n-0000000001", "/n-0000000002");
+    let reused = |path| {
+        history(&[
+            create(first, "1", false),
+            delete(first),
+            create(path, "2", false),
+        ])
+    };
+    reused(second).unwrap();
+    fails(reused(first), "I13");
+}
+
+#[test]
+fn i14_reply_misses_an_old_transaction() {
+    let mut timeliness = Timeliness::default();
+    timeliness.seen(Duration::ZERO, at(1, 5));
+    timeliness.check(Duration::from_secs(5), at(1, 4)).unwrap();
+    timeliness.check(Duration::from_secs(6), at(1, 5)).unwrap();
+    fails(timeliness.check(Duration::from_secs(6), at(1, 4)), "I14");
+}
+
+#[test]
+fn i15_abandoned_session_never_expires() {
+    fails(Checks::all_expired(&story()), "I15");
+    Checks::all_expired(&history(&[Txn::CloseSession { paths: None }]).unwrap()).unwrap();
+}

@@ -145,6 +145,10 @@ pub struct Witness {
     events: VecDeque<(Zxid, Event)>,
     /// Writes that have lost their connection, by connection and in order.
     unanswered: Vec<Vec<Bytes>>,
+    /// The data of this session's writes that lost their connection since its last reply.
+    in_doubt: Vec<Bytes>,
+    /// Such writes, each with the zxid of the session's first reply on a later connection.
+    superseded: Vec<(Bytes, Zxid)>,
     /// Sessions that were refused.
     expired: Vec<SessionId>,
 }
@@ -180,7 +184,11 @@ impl Witness {
 
     fn judge_next(&mut self, told: Told, history: &History) -> Result<(), String> {
         match told {
-            Told::Session(session) => self.session = session,
+            Told::Session(session) => {
+                if std::mem::replace(&mut self.session, session) != session {
+                    self.in_doubt.clear();
+                }
+            }
             Told::Event(zxid, kind, path) => self.events.push_back((zxid, (kind, path))),
             Told::Expired(session) => self.expired.push(session),
             Told::Answer(answer) => {
@@ -194,6 +202,11 @@ impl Witness {
                 };
                 resumed.map_err(|wrong| format!("I10: {wrong}, and then {answer:?}"))?;
                 self.judge_answer(&answer, history)?;
+                if answer.zxid > Zxid(0) {
+                    let writes = self.in_doubt.drain(..);
+                    self.superseded
+                        .extend(writes.map(|data| (data, answer.zxid)));
+                }
             }
             Told::Lost(unanswered) => {
                 if let Some((last, _)) = self.events.back().filter(|(zxid, _)| *zxid > Zxid(0)) {
@@ -202,6 +215,7 @@ impl Witness {
                 }
                 self.events.clear();
                 self.watching = Watching::default();
+                self.in_doubt.extend(unanswered.iter().flat_map(payloads));
                 let writes = unanswered.into_iter().filter_map(certain);
                 self.unanswered.push(writes.collect());
             }
@@ -436,6 +450,14 @@ impl Witness {
                 "I8: session {session} was refused, and lives at the end"
             ));
         }
+        for (data, shown) in &self.superseded {
+            if let Some(zxid) = history.written(data).filter(|zxid| zxid > shown) {
+                return Err(format!(
+                    "I12: a write from an old connection committed as {zxid}, after a newer \
+                     connection of its session had seen {shown}"
+                ));
+            }
+        }
         for writes in &self.unanswered {
             let done = writes.iter().map(|data| history.written(data));
             let done: Vec<_> = done.collect();
@@ -458,6 +480,19 @@ fn compare(expected: ErrorCode, answer: &Answer) -> Result<(), String> {
         true => Ok(()),
         false => Err(format!("I9: {expected:?} is true at that time: {answer:?}")),
     }
+}
+
+/// Returns the data that a request writes, which identifies it in the history.
+fn payloads(asked: &Asked) -> impl Iterator<Item = Bytes> {
+    let writes = match asked {
+        Asked::Write(write) => std::slice::from_ref(write),
+        Asked::Multi(writes) => writes.as_slice(),
+        _ => &[],
+    };
+    writes.iter().filter_map(|write| match write {
+        Write::Create { data, .. } | Write::Set { data, .. } => Some(data.clone()),
+        _ => None,
+    })
 }
 
 /// The data of a write that nothing can keep from being done, if its session lives.

@@ -18,7 +18,9 @@ use zk_server_lite::time::Time;
 
 pub use self::wishes::REGISTER;
 use self::wishes::{NEEDED, Wishes};
-use super::checks::{Answer, Asked, Got, History, Read, Told, Watching, Witness, Write};
+use super::checks::{
+    Answer, Asked, Got, History, Read, Timeliness, Told, Watching, Witness, Write,
+};
 use super::{Conn, World, words};
 
 /// What the password of no session is.
@@ -29,6 +31,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 const WINDOW: usize = 4;
 /// How long a client thinks before it asks again, at most.
 const THINKS_US: u64 = 20_000;
+/// The longest delay of a frame, or of a FIN, on an abandoned connection.
+const MAX_DELAY: Duration = Duration::from_secs(3);
 
 /// What all clients together know.
 #[derive(Debug, Default)]
@@ -37,6 +41,7 @@ pub struct Book {
     pub answers: u64,
     /// The newest transaction that anybody has seen.
     newest: Zxid,
+    timeliness: Timeliness,
     /// How many of the nodes are there that everybody needs.
     prepared: usize,
     /// How many data were written.
@@ -60,6 +65,8 @@ pub struct Client {
     wishes: Wishes,
     witness: Witness,
     conn: Option<Conn>,
+    /// Connections that this client has given up, and when their members will notice.
+    abandoned: Vec<(Conn, Time)>,
     /// The member of the connection.
     at: usize,
     is_connected: bool,
@@ -99,6 +106,7 @@ impl Client {
             wishes: Wishes::new(rng.fork()),
             witness: Witness::default(),
             conn: None,
+            abandoned: Vec::new(),
             at: 0,
             is_connected: false,
             is_away: false,
@@ -151,6 +159,9 @@ impl Client {
     /// What it was told and must not have been, as far as that is known at once.
     pub fn step(&mut self, world: &mut World, book: &mut Book) -> Result<(), String> {
         let now = world.now();
+        for (conn, _) in self.abandoned.extract_if(.., |(_, until)| *until <= now) {
+            world.detach(conn);
+        }
         let Some(conn) = self.conn else {
             if now >= self.waits {
                 self.connect(world);
@@ -237,7 +248,13 @@ impl Client {
     /// Its connection is gone, and it connects again after that time.
     fn lose(&mut self, world: &mut World, pause: Duration) {
         if let Some(conn) = self.conn.take() {
-            world.detach(conn);
+            // The FIN may be lost, so that the member still processes what it has received.
+            let unnoticed = if self.rng.bool() {
+                MAX_DELAY
+            } else {
+                Duration::ZERO
+            };
+            self.abandoned.push((conn, world.now() + unnoticed));
         }
         self.is_connected = false;
         self.unread.clear();
@@ -258,8 +275,8 @@ impl Client {
     }
 
     /// Ends its session or its connection. False if it stays.
-    fn leave(&mut self, world: &mut World, conn: Conn, book: &Book) -> bool {
-        match self.rng.u8(0..8) {
+    fn leave(&mut self, world: &mut World, conn: Conn, book: &mut Book) -> bool {
+        match self.rng.u8(0..10) {
             0..3 => self.ask(world, conn, Asked::Close, book),
             // To another member.
             3..6 => self.lose(world, Duration::ZERO),
@@ -267,6 +284,10 @@ impl Client {
             6 => {
                 self.lose(world, PAUSE);
                 self.forget_session();
+            }
+            7 | 8 => {
+                self.send_late_write(world, conn, book);
+                self.lose(world, Duration::ZERO);
             }
             // Perhaps for so long that the session expires.
             _ => {
@@ -276,6 +297,30 @@ impl Client {
             }
         }
         true
+    }
+
+    /// Sends a write that is still in the network when the client reconnects.
+    fn send_late_write(&mut self, world: &mut World, conn: Conn, book: &mut Book) {
+        let asked = Asked::Write(Write::Set {
+            path: REGISTER.to_owned(),
+            data: wishes::data(&mut book.written),
+            version: -1,
+        });
+        self.xid += 1;
+        let (xid, since) = (Xid(self.xid), world.now());
+        let delay = MAX_DELAY.mul_f32(self.rng.f32().powi(3)) + Duration::from_millis(1);
+        let (name, at) = (self.name, self.at);
+        world.record.note(since, || {
+            let request = words::asked(&asked);
+            format!("client {name} -> {at}  ({xid}) {request}, delayed by {delay:?}")
+        });
+        world.send_frame_late(conn, frames::encode(xid, &asked), delay);
+        self.sent.push_back(Sent {
+            xid,
+            asked,
+            newest: book.newest,
+            since,
+        });
     }
 
     fn ask(&mut self, world: &mut World, conn: Conn, asked: Asked, book: &Book) {
@@ -330,9 +375,11 @@ impl Client {
             if zxid < self.newest {
                 return Err(format!("I9: {header:?} is older than {}", self.newest));
             }
+            book.timeliness.check(world.unpaused_time(), zxid)?;
             self.seen = zxid;
             if zxid.counter() > 0 {
                 self.newest = zxid;
+                book.timeliness.seen(world.unpaused_time(), zxid);
             }
         }
         book.newest = book.newest.max(self.newest);

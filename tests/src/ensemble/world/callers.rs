@@ -69,8 +69,19 @@ impl World {
 
     /// A client sends a frame. It arrives a little later.
     pub fn send_frame(&mut self, conn: Conn, frame: Bytes) {
-        let delay = Duration::from_micros(100);
+        self.send_frame_late(conn, frame, Duration::from_micros(100));
+    }
+
+    /// Sends a frame that the network delays. No other frame may follow it.
+    pub fn send_frame_late(&mut self, conn: Conn, frame: Bytes, delay: Duration) {
         self.schedule(delay, Event::Frame(conn, frame));
+    }
+
+    /// Closes every client connection.
+    pub fn detach_all(&mut self) {
+        while let Some((&conn, _)) = self.callers.lines.first_key_value() {
+            self.detach(conn);
+        }
     }
 
     /// What has arrived at a client since the last call, and whether its connection is open.

@@ -105,6 +105,8 @@ pub struct World {
     /// Hears of whatever happens.
     pub record: Record,
     now: Time,
+    /// The total length of all pauses.
+    paused: Duration,
     rng: Rng,
     places: Vec<Place>,
     events: BinaryHeap<Reverse<(Time, u64)>>,
@@ -138,6 +140,7 @@ impl World {
             altered: None,
             record: Record::new(members, voters),
             now: Time::from_millis(1000),
+            paused: Duration::ZERO,
             rng: Rng::with_seed(seed),
             places: places.collect(),
             events: BinaryHeap::new(),
@@ -158,6 +161,13 @@ impl World {
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
+    }
+
+    /// Returns the elapsed time without pauses, during which a member's timeouts cannot fire.
+    #[must_use]
+    pub fn unpaused_time(&self) -> Duration {
+        // The offset keeps a pause that has only just started from making this negative.
+        self.now.since(Time::default()) + Duration::from_secs(3600) - self.paused
     }
 
     /// How many things have been planned to happen: a number that grows with each step.
@@ -272,6 +282,7 @@ impl World {
 
     /// A member's process stands still for a while. Whatever is sent to it waits.
     pub fn pause(&mut self, at: usize, time: Duration) {
+        self.paused += time;
         let until = &mut self.places[at].stands_until;
         *until = (self.now + time).max(*until);
         let until = *until;

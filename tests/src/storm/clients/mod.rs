@@ -11,6 +11,7 @@ pub mod counter;
 pub mod creates;
 pub mod lock;
 pub mod register;
+pub mod roaming;
 pub mod sequence;
 pub mod watching;
 

@@ -1,0 +1,63 @@
+//! A session's requests stay ordered across its connections to an ensemble.
+
+use testkit::raw::{self, RawConnection};
+use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use tests::fencing;
+use tests::mixed::Kind::Ours;
+use tests::mixed::Mixed;
+use zk_client::Client;
+use zk_proto::session::Request;
+use zk_proto::{ErrorCode, OpCode};
+use zk_server_lite::ZkEnsemble;
+
+#[tokio::test]
+async fn delayed_write_does_not_commit_after_a_leader_change() {
+    let mut ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    fencing::delayed_write_after_leader_change(&mut ensemble).await;
+}
+
+#[tokio::test]
+async fn reconnected_client_sees_its_write_in_flight() {
+    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    for to in 0..2 {
+        fencing::reconnect_with_a_write_in_flight(&ensemble, to).await;
+    }
+}
+
+/// The member misses the move, and has the requests buffered when it rejoins.
+#[tokio::test]
+async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() {
+    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let leader = soon(ensemble.wait_for_leader()).await;
+    let (stale, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let addr = |member| ensemble.member(member).unwrap().addr().unwrap();
+    let (first, second) = (addr(stale), addr(other));
+    let (mut old, session) = blocking(move || RawConnection::session(first, 20_000).unwrap()).await;
+
+    ensemble.partition(&[&[stale], &[leader, other]]);
+    old.send(OpCode::CREATE, &raw::create("/stale", b"", 0))
+        .unwrap();
+    old.send(OpCode::CLOSE_SESSION, &Request::Empty).unwrap();
+    let mut new = blocking(move || {
+        let mut new = RawConnection::open(second).unwrap();
+        let attached = new.attach(20_000, session.session_id, session.passwd.as_bytes());
+        attached.unwrap().expect("the session is alive");
+        new
+    })
+    .await;
+    eventually("the member enters LOOKING", PATIENCE, async || {
+        let reply = blocking(move || raw::four_letter(first, "srvr").unwrap()).await;
+        (!reply.contains("Mode: ")).then_some(())
+    })
+    .await;
+    ensemble.heal();
+
+    // A new session on that member is ordered after everything that the member retries.
+    let reader = Client::connect(first.to_string()).await.unwrap();
+    assert!(reader.exists("/stale").await.unwrap().is_none());
+    blocking(move || {
+        old.expect_closed();
+        assert_eq!(new.create("/current", b"", 0), ErrorCode::OK);
+    })
+    .await;
+}
