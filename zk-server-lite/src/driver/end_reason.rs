@@ -74,6 +74,9 @@ impl EndReason {
             Self::Engine(CloseReason::Replaced) => {
                 "this member took over the state of the ensemble's leader: its client asks again for its watches"
             }
+            Self::Engine(CloseReason::OwnershipUnknown) => {
+                "its session may have moved while this member had no leader; the client must reconnect"
+            }
             Self::Frame(_) => {
                 "it announced a frame that is larger than jute.maxbuffer: its client writes too much at once, or does not \
                  speak ZooKeeper's plain protocol"

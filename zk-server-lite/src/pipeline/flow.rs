@@ -32,8 +32,7 @@ pub(super) enum Pause {
     Load,
     /// It has too much in process itself.
     Answers,
-    /// No leader of the ensemble has said that its session lives. Nobody can extend that meanwhile: the next leader gives every
-    /// session its full timeout.
+    /// The member has no leader. The next leader gives every session its full timeout.
     Leader,
     /// Its client has not read its answers. The session is kept as long as the client reads some of them, which is seen when
     /// a full socket has room again.
@@ -48,20 +47,14 @@ pub(super) struct Limits {
     requests: usize,
     /// Whether there is so much in process that who waits for an answer waits with the next request too.
     loaded: bool,
-    /// In an ensemble: the term in which a connection must be confirmed. `Some(None)` if nobody leads.
-    term: Option<Option<u64>>,
+    /// False on a member without a leader.
+    serves: bool,
 }
 
 impl Limits {
     pub(super) fn pause(self, state: &Conn) -> Option<Pause> {
-        if let Some(term) = self.term {
-            let is_led = match state.session() {
-                Some(_) => term == Some(state.confirmed),
-                None => term.is_some(),
-            };
-            if !is_led {
-                return Some(Pause::Leader);
-            }
+        if !self.serves {
+            return Some(Pause::Leader);
         }
         let output = state.unsent + state.out.len();
         if output >= self.window {
@@ -89,7 +82,7 @@ impl Engine {
             window: self.replica.window(),
             requests: self.config.global_outstanding_limit,
             loaded: self.is_loaded(),
-            term: self.membership.as_ref().map(|membership| membership.term()),
+            serves: self.serves(),
         }
     }
 

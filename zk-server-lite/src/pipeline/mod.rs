@@ -212,7 +212,7 @@ impl Engine {
         let farewell = state.and_then(|state| state.queue.farewell());
         self.replica.detach(conn);
         if let Some((session, false)) = farewell {
-            self.ask_to_end(session);
+            self.forward_close(session);
             self.listen_to_member();
         }
     }
@@ -253,7 +253,7 @@ impl Engine {
     /// Ends a session as if it had expired. Returns false if there is no such session.
     pub fn expire_session(&mut self, session: SessionId, wall_ms: i64, now: Time) -> bool {
         if self.membership.is_some() && self.preparation.is_none() {
-            let asked = self.ask_to_end(session);
+            let asked = self.forward_expiry(session);
             self.go_on_as_member(Moment { now, wall_ms });
             return asked;
         }

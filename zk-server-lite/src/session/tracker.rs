@@ -120,6 +120,13 @@ impl SessionTracker {
         Touch::Alive
     }
 
+    /// Like [`touch`](Self::touch), with the session's current timeout.
+    pub fn renew(&mut self, id: SessionId, now: Time) {
+        if let Some(session) = self.sessions.get(&id) {
+            self.touch(id, session.timeout_ms, now);
+        }
+    }
+
     /// Marks a session as being ended. Returns false if it is unknown or already marked.
     pub fn mark_closing(&mut self, id: SessionId) -> bool {
         let Some(session) = self

@@ -34,7 +34,7 @@ pub(super) struct Learner {
     syncs: VecDeque<u64>,
     attempts: u32,
     /// The leader knows what our members have agreed on beyond the protocol of Apache ZooKeeper.
-    leader_is_ours: bool,
+    pub(super) leader_is_ours: bool,
     /// It was told that this member has nothing, so that it sends an image.
     has_nothing: bool,
     /// What an image has that was read on this connection.

@@ -374,6 +374,26 @@ impl Member {
         }
     }
 
+    /// Returns whether this member leads, and the member at `link` runs this crate.
+    #[must_use]
+    pub fn is_ours(&self, link: Link) -> bool {
+        match &self.part {
+            Part::Leading(leader) => link == Link::OWN || leader.learner_is_ours(link),
+            _ => false,
+        }
+    }
+
+    /// Returns whether this member has a role in `epoch`, and its leader runs this crate.
+    #[must_use]
+    pub fn leader_is_ours(&self, epoch: u32) -> bool {
+        match (&self.part, self.role()) {
+            (Part::Learning(learner), Role::Following(current, _)) => {
+                current == epoch && learner.leader_is_ours
+            }
+            (_, role) => role == Role::Leading(epoch),
+        }
+    }
+
     /// Transactions that are in the log, or on their way there, and that the ensemble has not agreed on. When a member begins to serve, a request
     /// that it has passed on before may be among them. Then it must not ask for it again. An observer knows this of leaders of this crate alone:
     /// others do not wait until what it has asked for before is committed.

@@ -9,11 +9,10 @@
 //!
 //! # Clients while nobody leads
 //!
-//! Connections stay open, and nothing is read from them: a client that gets no answer, not even to its pings, trusts its session less
-//! and less, which is right, because the next leader may not hear of it. Once there is a leader, it is asked whether each session
-//! lives. Then requests without an answer are sent again, unless their transaction is in the history by then. So is the end of a session
-//! whose client has asked for it and is gone. If nobody leads for [`leader_wait`](EngineConfig::leader_wait), the connections are closed,
-//! so that clients try other members.
+//! Connections stay open but are not read, not even for pings. Once there is a leader, those whose
+//! session may have moved are closed (see `sessions`). The others resend their pending requests,
+//! unless the transaction has committed by then. If there is no leader for
+//! [`leader_wait`](EngineConfig::leader_wait), all are closed, so that clients try other members.
 
 mod asked;
 mod image;
@@ -98,6 +97,17 @@ pub enum Order {
     Differs(Zxid),
 }
 
+/// What waits for a sync.
+#[derive(Debug, Clone, Copy)]
+enum Barrier {
+    /// The request at the front of this connection's queue.
+    Client(ConnId),
+    /// On a leader: the reply to a member that takes over this session.
+    Move(Link, SessionId),
+    /// On a leader: the reply to a member that revalidates an unknown session.
+    UnknownSession(Link, SessionId),
+}
+
 /// The part of the engine that only a member of an ensemble has.
 #[derive(Debug)]
 pub(crate) struct Membership {
@@ -106,8 +116,8 @@ pub(crate) struct Membership {
     serves: bool,
     /// This member leads, and the configuration leaves clients to the others.
     leads_only: bool,
-    /// Counts the times at which this member began to serve. A connection is served if its session was confirmed in this one.
-    term: u64,
+    /// The epoch of this member's latest role, if its leader was ours and so logged session moves.
+    epoch_with_logged_moves: Option<u32>,
     /// Since when there is no leader.
     looks_since: Time,
     /// What the member has decided and is not done yet.
@@ -127,20 +137,20 @@ pub(crate) struct Membership {
     images: BTreeMap<Link, ImageWriter>,
     requests: requests::Numbers,
     asked: asked::AllAsked,
-    /// Who waits for a sync, by its number.
-    syncs: BTreeMap<u64, ConnId>,
+    /// What waits for each sync, by its number.
+    syncs: BTreeMap<u64, Barrier>,
     /// Who waits to hear whether its session lives, in the order in which the leader was asked.
     revalidates: BTreeMap<SessionId, VecDeque<ConnId>>,
-    /// While the sessions of this member are confirmed: the last connection that was looked at.
-    confirming: Option<Option<ConnId>>,
+    /// While connections are resumed after an election: the last one so far.
+    resuming: Option<Option<ConnId>>,
     /// The sync that has to be answered before this member serves: what was forwarded before, and has not come by then, never will (Q7).
     begins_with: Option<u64>,
     /// Who speaks for each session, on a leader.
     owners: BTreeMap<SessionId, Link>,
     /// On a leader: sessions that are being ended, and who waits to hear of it.
     ending: BTreeSet<(SessionId, Link)>,
-    /// On a leader: who asks about a session that it does not know, by the sync that has to be answered first.
-    unknown: BTreeMap<u64, (Link, SessionId)>,
+    /// On a leader: the members that wait to attach each session. The first one's move is in progress.
+    attaching: BTreeMap<SessionId, Vec<Link>>,
     prepared: Vec<Append>,
     /// What is known of a transaction that was not prepared here.
     logged: VecDeque<Operation>,
@@ -173,7 +183,7 @@ impl Engine {
                 zab,
                 serves: false,
                 leads_only: false,
-                term: 0,
+                epoch_with_logged_moves: None,
                 looks_since: now,
                 coming: VecDeque::new(),
                 orders: Vec::new(),
@@ -187,11 +197,11 @@ impl Engine {
                 asked: asked::AllAsked::default(),
                 syncs: BTreeMap::new(),
                 revalidates: BTreeMap::new(),
-                confirming: None,
+                resuming: None,
                 begins_with: None,
                 owners: BTreeMap::new(),
                 ending: BTreeSet::new(),
-                unknown: BTreeMap::new(),
+                attaching: BTreeMap::new(),
                 prepared: Vec::new(),
                 logged: VecDeque::from([Operation::Logged]),
                 nothing: Outstanding::default(),
@@ -351,7 +361,7 @@ impl Engine {
     pub(super) fn is_behind_as_member(&self) -> bool {
         let membership = self.membership.as_deref();
         membership.is_some_and(|member| {
-            !member.rebuilds && !member.coming.is_empty() || member.confirming.is_some()
+            !member.rebuilds && !member.coming.is_empty() || member.resuming.is_some()
         })
     }
 
@@ -394,7 +404,7 @@ impl Engine {
     /// Does the next thing that the member has decided. False if there is none.
     fn member_next(&mut self, at: Moment) -> bool {
         // Requests that waited for a transaction are answered before the next one is applied.
-        if self.serve_next(at.now) || self.confirm_next(at.now) {
+        if self.serve_next(at.now) || self.resume_next(at.now) {
             return true;
         }
         self.listen_to_member();
@@ -452,8 +462,8 @@ impl Engine {
             }
             Output::Role(role) => self.take_role(role, at.now),
             Output::Asked { from, request } => self.prepare_for(from, &request, at),
-            Output::Synced(number) => self.synced(number, at.now),
-            Output::Revalidate(from, session) => self.answer_revalidation(from, session, at.now),
+            Output::Synced(number) => self.synced(number, at),
+            Output::Revalidate(from, session) => self.answer_revalidation(from, session, at),
             Output::Revalidated(session, lives) => self.revalidated(session, lives, at.now),
             Output::Touched(sessions) => {
                 for session in sessions {
@@ -499,10 +509,8 @@ impl Engine {
         self.replica.said = None;
         self.replica.tree = database.tree;
         self.replica.sessions = database.sessions;
-        let Replica {
-            leaving, sessions, ..
-        } = &mut self.replica;
-        leaving.retain(|session| sessions.contains_key(session));
+        // The new state does not show which sessions have moved.
+        self.replica.leaving.clear();
     }
 
     fn take_role(&mut self, role: Role, now: Time) {
@@ -512,10 +520,10 @@ impl Engine {
         membership.orders.push(Order::Role(role));
         membership.syncs.clear();
         membership.revalidates.clear();
-        membership.confirming = None;
+        membership.resuming = None;
         membership.owners.clear();
         membership.ending.clear();
-        membership.unknown.clear();
+        membership.attaching.clear();
         if let Some(preparation) = self.preparation.take() {
             // What was done stays done.
             self.replica.work = self.replica.work + preparation.work;
@@ -527,21 +535,22 @@ impl Engine {
             membership.serves = false;
             membership.looks_since = now;
         }
-        if role == Role::Looking {
+        let (Role::Leading(epoch) | Role::Following(epoch, _)) = role else {
             for state in self.replica.conns.values_mut() {
                 state.queue.unask();
             }
             return;
-        }
+        };
         let number = membership.requests.next_sync();
         membership.begins_with = Some(number);
         membership.zab.sync(since_start(now), number);
         // All is applied again that an image or a snapshot may have had something of.
         membership.is_fuzzy = false;
+        self.fence_unverifiable_connections(epoch);
         if !self.replica.is_as_said() {
             self.differs(self.replica.tree.last_zxid(), now);
         }
-        if let Role::Leading(epoch) = role {
+        if matches!(role, Role::Leading(_)) {
             // From now on it is this member that says it.
             self.replica.said = None;
             let (tree, sessions) = (&self.replica.tree, &self.replica.sessions);
@@ -563,12 +572,11 @@ impl Engine {
         if let Some(membership) = &mut self.membership {
             membership.leads_only = self.preparation.is_some() && !self.config.leader_serves;
             membership.serves = !membership.leads_only;
-            membership.term += 1;
-            membership.confirming = membership.serves.then_some(None);
+            membership.resuming = membership.serves.then_some(None);
         }
         // Whoever led before may have died with the request.
         for session in self.replica.leaving.clone() {
-            self.ask_to_end(session);
+            self.forward_close(session);
         }
     }
 
@@ -664,11 +672,6 @@ impl Membership {
             true => self.looks_since,
             false => self.looks_since + config.leader_wait,
         }
-    }
-
-    /// In which term a connection must be confirmed to be served; `None` if nobody leads.
-    pub(super) fn term(&self) -> Option<u64> {
-        self.serves.then_some(self.term)
     }
 
     /// What clients of this member have asked the leader for and have no answer to.

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::quorum::ForwardedRequest;
 use zk_proto::session::{MultiOp, PathRequest, PathResponse, ReplyHeader, Request, RequestHeader};
-use zk_proto::{ErrorCode, OpCode, SessionId, Xid};
+use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid};
 use zk_zab::Link;
 
-use super::{Membership, since_start};
+use super::{Barrier, Membership, since_start};
 use crate::pipeline::flow::promise_to_write;
 use crate::pipeline::preparation::outstanding::Reply;
 use crate::pipeline::preparation::{Client, Moment};
@@ -120,7 +120,6 @@ impl Engine {
         };
         let session = self.replica.session_ids.give();
         state.set_session(session);
-        state.confirmed = membership.term;
         self.replica.owners.insert(session, conn);
         let request = ForwardedRequest {
             session,
@@ -140,8 +139,18 @@ impl Engine {
         self.send_asked(conn, now);
     }
 
-    /// Asks the leader to end a session, wherever its client is. False if there is no such session, or nobody leads.
-    pub(in crate::pipeline) fn ask_to_end(&mut self, session: SessionId) -> bool {
+    /// Requests that the leader expire a session, whichever member owns it. Returns false if there
+    /// is no such session or no leader.
+    pub(in crate::pipeline) fn forward_expiry(&mut self, session: SessionId) -> bool {
+        self.forward_close_as(session, None)
+    }
+
+    /// Forwards the closeSession of a client that has disconnected since it sent it.
+    pub(in crate::pipeline) fn forward_close(&mut self, session: SessionId) {
+        self.forward_close_as(session, Some(Arc::default()));
+    }
+
+    fn forward_close_as(&mut self, session: SessionId, authinfo: Option<Arc<[Id]>>) -> bool {
         let Some(membership) = &mut self.membership else {
             return false;
         };
@@ -150,7 +159,7 @@ impl Engine {
             cxid: membership.requests.next_request(),
             op: OpCode::CLOSE_SESSION,
             body: Bytes::new(),
-            authinfo: None,
+            authinfo,
         };
         membership.serves
             && self.replica.sessions.contains_key(&session)
@@ -164,19 +173,26 @@ impl Engine {
         else {
             return;
         };
-        if !membership.serves || state.confirmed != membership.term {
+        let Some(session) = state.session().filter(|_| membership.serves) else {
             return;
-        }
-        let Membership { zab, syncs, .. } = &mut **membership;
+        };
+        let Membership {
+            zab,
+            syncs,
+            revalidates,
+            ..
+        } = &mut **membership;
         for asked in state.queue.unsent() {
             asked.is_sent = match &asked.what {
                 What::Request(request) => zab.forward(request.clone()),
-                What::Sync(number, _) => {
-                    syncs.insert(*number, conn);
+                What::Sync(number, _) | What::SessionSync(number) => {
+                    syncs.insert(*number, Barrier::Client(conn));
                     zab.sync(since_start(now), *number)
                 }
-                // Asked when its client came.
-                What::Session => true,
+                What::Session => {
+                    revalidates.entry(session).or_default().push_back(conn);
+                    zab.revalidate(session, state.timeout_ms)
+                }
             };
         }
     }
@@ -200,6 +216,10 @@ impl Engine {
             ref authinfo,
         } = *request;
         let owner = membership.owners.get(&session);
+        // An expiry applies to any owner. An Apache learner forgets a session on its closeSession,
+        // even if the leader rejects it.
+        let needs_owner =
+            op != OpCode::CLOSE_SESSION || authinfo.is_some() && membership.zab.is_ours(from);
         let refused = match op {
             OpCode::CREATE_SESSION => {
                 membership.owners.insert(session, from);
@@ -209,14 +229,16 @@ impl Engine {
                 });
                 made.err().map(|_| ErrorCode::MARSHALLING_ERROR)
             }
-            // It ends the session wherever that lives by now.
-            _ if op != OpCode::CLOSE_SESSION && owner.is_some_and(|owner| *owner != from) => {
+            _ if needs_owner && owner.is_some_and(|owner| *owner != from) => {
                 Some(ErrorCode::SESSION_MOVED)
             }
             _ => {
                 if owner.is_none() {
                     membership.owners.insert(session, from);
                 }
+                // Lock holders take a committed write as proof that their earlier pings were
+                // counted, but a connection that was kept through an election may have lost those.
+                preparation.tracker.renew(session, at.now);
                 let client = Client {
                     session,
                     ids: authinfo.as_deref().unwrap_or_default(),
@@ -236,7 +258,8 @@ impl Engine {
     }
 
     /// The leader still leads, and the replica has all that was agreed on when it was asked.
-    pub(super) fn synced(&mut self, number: u64, now: Time) {
+    pub(super) fn synced(&mut self, number: u64, at: Moment) {
+        let now = at.now;
         let Some(membership) = &mut self.membership else {
             return;
         };
@@ -245,17 +268,23 @@ impl Engine {
             self.begin_to_serve();
             return;
         }
-        if let Some((from, session)) = membership.unknown.remove(&number) {
-            // No member can have begun it before it was asked about.
-            membership.zab.answer_revalidation(from, session, false);
-            return;
-        }
-        let Some(conn) = membership.syncs.remove(&number) else {
-            return;
+        let conn = match membership.syncs.remove(&number) {
+            Some(Barrier::Client(conn)) => conn,
+            Some(Barrier::Move(to, session)) => return self.finish_move(session, to, at),
+            // No member can have created it before the revalidation arrived.
+            Some(Barrier::UnknownSession(from, session)) => {
+                return membership.zab.answer_revalidation(from, session, false);
+            }
+            None => return,
         };
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;
         };
+        let is_handshake =
+            |asked: &Asked| matches!(asked.what, What::SessionSync(its) if its == number);
+        if state.queue.take_asked(is_handshake).is_some() {
+            return self.finish_handshake(conn, now);
+        }
         let is_it = |asked: &Asked| matches!(asked.what, What::Sync(its, _) if its == number);
         let Some(Asked {
             what: What::Sync(_, body),

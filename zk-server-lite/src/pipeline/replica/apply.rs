@@ -8,8 +8,8 @@ use zk_proto::jute::{Decode, Reader};
 use zk_proto::txn::{Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{ErrorCode, OpCode, Stat, Zxid};
 
-use super::Replica;
 use super::conn::{CloseReason, Item, What};
+use super::{Replica, SESSION_MOVE_CXID};
 use crate::pipeline::ConnId;
 use crate::pipeline::preparation::Prepared;
 use crate::pipeline::preparation::outstanding::{Operation, Outstanding, Pending, Reply};
@@ -119,6 +119,9 @@ impl Replica {
         }
         // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
         self.tree.applied(zxid);
+        if has_moved && header.cxid == SESSION_MOVE_CXID {
+            self.fence(header.client_id);
+        }
         let reply = match reply {
             // As in Apache ZooKeeper: its client is at another member, and is told by the end of this connection.
             Reply::Request { conn, .. } if has_moved => {

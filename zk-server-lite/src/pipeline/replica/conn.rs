@@ -44,6 +44,8 @@ pub enum CloseReason {
     LeadsOnly,
     /// The ensemble has another state than this member had.
     Replaced,
+    /// Its session may have moved to another member while this one had no leader.
+    OwnershipUnknown,
 }
 
 /// A request that is not answered yet, in the order of arrival.
@@ -85,6 +87,8 @@ pub(crate) enum What {
     Sync(u64, Bytes),
     /// Whether this session lives, which wants to go on here.
     Session,
+    /// The sync, with its number, that follows a revalidation by Apache ZooKeeper's leader.
+    SessionSync(u64),
 }
 
 impl Item {
@@ -95,7 +99,7 @@ impl Item {
             Self::Asked(asked) => match &asked.what {
                 What::Request(request) => request.body.len(),
                 What::Sync(_, body) => body.len(),
-                What::Session => 0,
+                What::Session | What::SessionSync(_) => 0,
             },
             Self::Write(_) | Self::End | Self::Answer(_) => 0,
         }
@@ -291,8 +295,6 @@ pub(crate) struct Conn {
     pub(crate) close: Option<CloseReason>,
     /// The last write it asked for.
     pub(crate) last_write: Zxid,
-    /// In an ensemble: the term in which the leader has said that its session lives.
-    pub(crate) confirmed: u64,
     /// The number of the last notification that this connection was told of.
     pub(crate) notified: u64,
     pub(crate) since: Time,
@@ -322,7 +324,6 @@ impl Conn {
             dirty: false,
             close: None,
             last_write: Zxid(0),
-            confirmed: 0,
             notified: 0,
             since: now,
             received: 0,

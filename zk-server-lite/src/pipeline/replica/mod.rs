@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zk_proto::{SessionId, Stat, Zxid};
+use zk_proto::{SessionId, Stat, Xid, Zxid};
 
 use super::admin::Counters;
 use super::flow::Pause;
@@ -30,6 +30,10 @@ use events::Notifications;
 
 /// Bytes of replies that a connection may have coming before its next request is taken.
 const WINDOW: usize = 4 << 20;
+
+/// The cxid of the `SessionMoved` error transaction by which our leader logs that a session has
+/// attached to another member. No request has this xid.
+pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 
 /// See the [module page](self).
 #[derive(Debug)]
@@ -159,6 +163,14 @@ impl Replica {
         self.note_pause(conn, None);
         self.watches.remove_conn(conn);
         self.mark_dirty(conn);
+    }
+
+    /// Closes the connection of a session that is attaching to a newer one, and drops its requests.
+    pub(crate) fn fence(&mut self, session: SessionId) {
+        if let Some(old) = self.owners.get(&session).copied() {
+            self.close(old, CloseReason::SessionMoved);
+        }
+        self.leaving.remove(&session);
     }
 
     /// A client that has asked for the end of its session need not wait for it. If the leader dies meanwhile, the next one has to be asked.

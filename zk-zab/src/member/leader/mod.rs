@@ -110,6 +110,12 @@ impl Leader {
         self.learners.contains_key(&link)
     }
 
+    pub(super) fn learner_is_ours(&self, link: Link) -> bool {
+        self.learners
+            .get(&link)
+            .is_some_and(|learner| learner.is_ours)
+    }
+
     pub(super) fn unlinked(&mut self, core: &mut Core, link: Link) -> Result<(), Over> {
         if self.learners.remove(&link).is_some() {
             self.forget(core, link);
