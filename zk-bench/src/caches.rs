@@ -1,8 +1,8 @@
 //! `cache`: how long a cache of many nodes takes until it is live, and how much memory it takes, with `zk-recipes` and with Apache
 //! Curator 5.4, in turn, on one server.
 //!
-//! Each library runs in a process of its own, which stays: it opens the cache once ahead of the first round, so that Java has compiled
-//! what it runs. What is measured there is in [`follow`] and in `zk-bench/java/CuratorLoad.java`.
+//! Each library runs in a separate process, which opens the cache repeatedly until its speed is
+//! stable. The measurement is in [`follow`] and in `zk-bench/java/CuratorLoad.java`.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,6 +21,7 @@ use crate::recipes::{Load, Recipe, connect};
 use crate::sample::Spread;
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
+use crate::warm_up;
 use crate::workload::Span;
 
 /// What each node holds.
@@ -36,8 +37,9 @@ const CLIENTS: [&str; 2] = ["zk-recipes", "Curator 5.4"];
 /// Name, field, unit in the figures, and what ours may be at most as a part of Curator's.
 const MEASURES: [(&str, &str, f64, Option<f64>); 4] = [
     ("until live, ms", "live_ms", 1.0, Some(0.5)),
-    ("process, MiB", "resident", 1_048_576.0, Some(0.5)),
-    ("kept for it, MiB", "kept", 1_048_576.0, None),
+    ("process, MiB", "resident", 1_048_576.0, None),
+    // The JVM's resident size reflects its heap settings, not the cache.
+    ("kept for it, MiB", "kept", 1_048_576.0, Some(0.5)),
     ("client CPU, ms", "cpu_ms", 1.0, None),
 ];
 
@@ -135,17 +137,23 @@ pub(crate) fn run(
             kind: *kind,
             figures: [Vec::new(), Vec::new()],
         };
-        for round in 0..=plan.rounds {
+        let minimums = [warm_up::minimum(*kind), warm_up::JVM_MINIMUM];
+        for ((client, name), minimum) in clients.iter_mut().zip(CLIENTS).zip(minimums) {
+            warm_up::until_stable(format!("{name} on {kind}"), minimum, || {
+                let live_ms = client.run(&load)?["live_ms"].as_f64();
+                let missing = || Failure::Missing(format!("{name} reported no time"));
+                Ok(1e6 / live_ms.ok_or_else(missing)?)
+            })?;
+        }
+        bar.inc(1);
+        for round in 1..=plan.rounds {
             bar.set_message(format!("{kind}: round {round}"));
             let mut turns: Vec<_> = clients.iter_mut().zip(&mut row.figures).collect();
             if round % 2 == 1 {
                 turns.reverse();
             }
             for (client, figures) in turns {
-                let measured = client.run(&load)?;
-                if round > 0 {
-                    figures.push(measured);
-                }
+                figures.push(client.run(&load)?);
             }
             bar.inc(1);
         }
@@ -276,7 +284,7 @@ mod tests {
         };
         assert_eq!(
             ["until live", "process", "kept"].map(verdict),
-            ["must", "SHORT", "-"]
+            ["must", "-", "SHORT"]
         );
     }
 }

@@ -1,8 +1,8 @@
 //! `compare`: runs the same workloads on `zk-server` and on Apache ZooKeeper, in turn.
 //!
-//! Each round starts each server afresh (with forced writes, then without), warms it up, and runs every workload once.
-//! The server that comes first changes from round to round. Each round also measures the null server and the limits of
-//! the machine. The report has medians with their range, and says which goals are met.
+//! All servers start once with fsync and once without. Each workload first warms each of them up,
+//! and then runs in rounds, in alternating order. The null server and the limits of the machine are
+//! measured too. The report has medians with their range, and shows which goals are met.
 //!
 //! An earlier build of `zk-server` can take part, to show what a change costs: its ratios are those of each round, since a
 //! machine is not equally fast in all rounds.
@@ -14,14 +14,15 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::failure::Outcome;
+use crate::failure::{Outcome, Tried};
 use crate::goals::{GOALS, Goal, Measure, Verdict};
 use crate::limits::Limits;
 use crate::procfs;
 use crate::sample::{Sample, Spread};
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
-use crate::workload::{self, Span, Workload};
+use crate::warm_up;
+use crate::workload::{Span, Workload};
 
 /// What to compare.
 pub(crate) struct Plan {
@@ -55,23 +56,6 @@ fn runs(kind: Kind, forcing: Forcing, workload: Workload) -> bool {
     }
 }
 
-/// The servers of one round, in the order of that round.
-fn order(plan: &Plan, round: usize) -> Vec<(Kind, Forcing)> {
-    let mut kinds = plan.kinds.clone();
-    if round % 2 == 1 {
-        kinds.reverse();
-    }
-    let all = kinds
-        .into_iter()
-        .flat_map(|kind| [(kind, Forcing::On), (kind, Forcing::Off)]);
-    all.filter(|(kind, forcing)| {
-        plan.workloads
-            .iter()
-            .any(|workload| runs(*kind, *forcing, *workload))
-    })
-    .collect()
-}
-
 /// Runs the plan; scratch data goes below `dir`.
 pub(crate) fn run(
     plan: &Plan,
@@ -80,90 +64,51 @@ pub(crate) fn run(
     bar: &ProgressBar,
 ) -> Outcome<Figures> {
     programs.require(&plan.kinds)?;
-    let mut steps = 0;
-    for (kind, forcing) in order(plan, 0) {
-        steps += 1 + plan
-            .workloads
-            .iter()
-            .filter(|workload| runs(kind, forcing, **workload))
-            .count();
-    }
-    bar.set_length((steps * plan.rounds) as u64);
+    bar.set_length(2 * plan.workloads.len() as u64);
     let mut figures = Figures::default();
-    for round in 0..plan.rounds {
-        bar.set_message("limits");
-        figures.limits.push(Limits::measure(
-            &dir.join("limits"),
-            Duration::from_millis(500),
-        )?);
-        for (kind, forcing) in order(plan, round) {
-            let scratch = tempfile::Builder::new()
-                .prefix("server-")
-                .tempdir_in(dir)
-                .map_err(|error| {
-                    crate::failure::Failure::Io(
-                        format!("could not create a directory in {}", dir.display()),
-                        error,
-                    )
-                })?;
-            bar.set_message(format!(
-                "round {}: {kind}, {forcing}: warming up",
-                round + 1
-            ));
-            let (server, start) = Server::start(kind, programs, scratch.path(), forcing)?;
-            if forcing == Forcing::On {
-                figures
-                    .starts
-                    .entry(kind)
-                    .or_default()
-                    .push(start.as_secs_f64() * 1e3);
-            }
-            warm_up(&server)?;
-            bar.inc(1);
-            for (at, workload) in plan
-                .workloads
-                .iter()
-                .enumerate()
-                .filter(|(_, w)| runs(kind, forcing, **w))
-            {
-                bar.set_message(format!(
-                    "round {}: {kind}, {forcing}: {}",
-                    round + 1,
-                    workload.name()
-                ));
-                let run = workload.run(server.target(), plan.span)?;
-                figures
-                    .samples
-                    .entry((at, forcing, kind))
-                    .or_default()
-                    .push(run.sample);
-                bar.inc(1);
-            }
-            server.kill();
+    bar.set_message("limits");
+    for _ in 0..plan.rounds {
+        let limits = Limits::measure(&dir.join("limits"), Duration::from_millis(500))?;
+        figures.limits.push(limits);
+    }
+    for forcing in [Forcing::On, Forcing::Off] {
+        let scratch = tempfile::Builder::new().prefix("servers-").tempdir_in(dir);
+        let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
+        let mut servers = Vec::new();
+        for (at, kind) in plan.kinds.iter().enumerate() {
+            let data = scratch.path().join(at.to_string());
+            let (server, start) = Server::start(*kind, programs, &data, forcing)?;
+            let starts = figures.starts.entry(*kind).or_default();
+            starts.push(start.as_secs_f64() * 1e3);
+            servers.push(server);
         }
+        for (at, workload) in plan.workloads.iter().enumerate() {
+            bar.set_message(format!("{}, {forcing}", workload.name()));
+            let takes_part = |server: &&Server| runs(server.kind, forcing, *workload);
+            let mut turns: Vec<_> = servers.iter().filter(takes_part).collect();
+            let measure = |server: &Server, span| -> Outcome<Sample> {
+                let run = workload.run(server.target(), span)?;
+                // Otherwise the faster server would go on with the larger tree.
+                run.remove()?;
+                Ok(run.sample)
+            };
+            for server in turns.iter().filter(|server| server.kind != Kind::Null) {
+                let what = format!("{}, {forcing}, {}", server.kind, workload.name());
+                let step = || Ok(measure(server, warm_up::STEP)?.rate);
+                warm_up::until_stable(what, warm_up::minimum(server.kind), step)?;
+            }
+            for _ in 0..plan.rounds {
+                for server in &turns {
+                    let samples = figures.samples.entry((at, forcing, server.kind));
+                    samples.or_default().push(measure(server, plan.span)?);
+                }
+                turns.reverse();
+            }
+            bar.inc(1);
+        }
+        servers.into_iter().for_each(Server::kill);
     }
     Ok(figures)
-}
-
-/// A virtual machine compiles what it has run: everybody gets the same head start.
-fn warm_up(server: &Server) -> Outcome<()> {
-    if server.kind == Kind::Null {
-        return Ok(());
-    }
-    for (name, millis) in [
-        ("mixed-4x64", 1_500),
-        ("create-4x64", 700),
-        ("sessions-8", 500),
-        ("lock-8", 300),
-    ] {
-        let workload = workload::named(name).expect("the warm-up uses known workloads");
-        let span = Span {
-            warm: Duration::ZERO,
-            measure: Duration::from_millis(millis),
-        };
-        workload.run(server.target(), span)?;
-    }
-    Ok(())
 }
 
 impl Figures {

@@ -22,14 +22,12 @@ use crate::recipes::{Load, Recipe, SESSION_TIMEOUT};
 use crate::sample::Spread;
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
+use crate::warm_up;
 use crate::workload::Span;
 
 const OURS: &str = "zk-recipes";
 const CURATOR: &str = "Curator 5.4";
 const RAW: &str = "raw operations";
-
-/// What Java needs to run ahead of the first round on each server, at both ends.
-const JAVA_WARMS: Duration = Duration::from_secs(2);
 
 /// A name, a recipe, and the number of those who want to have it.
 pub(crate) type Work = (&'static str, Recipe, usize);
@@ -111,15 +109,21 @@ pub(crate) fn run(
             span,
         };
         let first = rows.len();
-        let warming = Span {
-            warm: Duration::ZERO,
-            measure: JAVA_WARMS,
-        };
         bar.set_message(format!("{kind}, {forcing}: warming up"));
-        // Elections alone are too few for Java to compile the client that they use.
-        curator.run(&load(("", Recipe::Mutex, 8), warming))?;
+        let warm = |contenders: &mut Contenders, name, work: Work, minimum| {
+            let what = format!("{name} on {kind}, {forcing}, {}", work.0);
+            warm_up::until_stable(what, minimum, || {
+                let figures = contenders.run(&load(work, warm_up::STEP))?;
+                let rate = figures["rate"].as_f64();
+                rate.ok_or_else(|| Failure::Missing(format!("{name} reported no rate")))
+            })
+        };
+        // Elections alone are too few for Java to compile the client and the server.
+        let mutex = ("mutex", Recipe::Mutex, 8);
+        warm(&mut curator, "Curator", mutex, warm_up::JVM_MINIMUM)?;
         for &work in plan.works {
-            curator.run(&load(work, warming))?;
+            warm(&mut curator, "Curator", work, Duration::ZERO)?;
+            warm(&mut ours, "zk-recipes", work, Duration::ZERO)?;
             bar.inc(1);
             rows.push(Row {
                 kind,

@@ -11,7 +11,7 @@
 //! elections  the load on `LeaderLatch`   ends      the same with raw operations
 //! ensemble   three servers as one         members   three processes as one
 //! joins      a new member among them      awake     keeps the cores from sleeping
-//! shells     `zk` and `zkCli.sh`
+//! shells     `zk` and `zkCli.sh`          warm_up   waits for a stable rate
 //! ```
 //!
 //! The generator has one thread and uses no ZooKeeper library. It checks every reply and every event, and prints no
@@ -42,6 +42,7 @@ mod sample;
 mod server;
 mod shells;
 mod table;
+mod warm_up;
 mod wire;
 mod workload;
 

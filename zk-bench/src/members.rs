@@ -1,6 +1,8 @@
 //! `compare --members 3`: ensembles of processes, of `zk-server` and of Apache ZooKeeper in turn: how long they take to start, how many nodes they
 //! create in a second, how long one write takes, how long none is possible when the leader is killed, and how a member [joins](crate::joins).
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,10 +17,11 @@ use crate::goals::Verdict;
 use crate::joins::{Forest, Joined};
 use crate::limits::forces_at_once;
 use crate::procfs;
-use crate::sample::{Sample, Spread};
+use crate::sample::Spread;
 use crate::server::{Forcing, Kind, Programs, Server, prepare_ensemble};
 use crate::table::{self, Table};
-use crate::workload::{PIPELINED_CREATES, SINGLE_CREATES, Span, Target};
+use crate::warm_up;
+use crate::workload::{PIPELINED_CREATES, Run, SINGLE_CREATES, Span, Target};
 
 /// What to measure.
 #[derive(Debug)]
@@ -36,7 +39,8 @@ pub(crate) struct Plan {
 struct Round {
     /// From the start of the processes until all have answered a read, in milliseconds.
     start_ms: f64,
-    creates: Sample,
+    /// Creates per second, with clients on all members.
+    creates: f64,
     /// CPU time of all members for each create, in microseconds.
     cpu_us: f64,
     /// Until one create is acknowledged, while nobody else writes, median in microseconds.
@@ -72,8 +76,8 @@ const MEASURES: [Measure; 8] = [
         goal: Goal::AtMost(300.0),
     },
     Measure {
-        what: "pipelined creates/s",
-        of: |round| Some(round.creates.rate),
+        what: "pipelined creates/s, on all members",
+        of: |round| Some(round.creates),
         goal: Goal::OfApacheAtLeast(6.0),
     },
     Measure {
@@ -169,38 +173,28 @@ fn measure(
     }
     let start_ms = begun.elapsed().as_secs_f64() * 1e3;
 
-    let leader = members
-        .last()
-        .ok_or_else(|| Failure::Missing("there are no members".into()))?;
-    let target = Target {
-        pid: None,
-        ..leader.target()
-    };
-    let warm = Span {
-        warm: Duration::ZERO,
-        measure: plan.span.warm,
-    };
-    PIPELINED_CREATES.run(target, warm)?;
-    let cpu = |members: &[Server]| -> Outcome<Duration> {
-        let times = members.iter().map(|member| procfs::cpu_of(member.pid()));
-        times.sum::<Outcome<Duration>>()
-    };
-    let before = cpu(&members)?;
-    // All that is done counts, so that it can be told what each create has cost.
+    let what = format!("{kind}, {} members", plan.members);
+    let step = || Ok(create_on_all(&members, warm_up::STEP)?.0);
+    warm_up::until_stable(what, warm_up::minimum(kind), step)?;
+    // Without a lead-in, so that the CPU time and the rate cover the same creates.
     let span = Span {
         warm: Duration::ZERO,
         ..plan.span
     };
-    let creates = PIPELINED_CREATES.run(target, span)?.sample;
-    let spent = cpu(&members)?.saturating_sub(before);
-    let cpu_us = spent.as_secs_f64() * 1e6 / (creates.rate * plan.span.measure.as_secs_f64());
+    let (creates, cpu) = create_on_all(&members, span)?;
+    let cpu_us = cpu.as_secs_f64() * 1e6 / (creates * span.measure.as_secs_f64());
 
+    let leader = leader(&members)?;
+    let target = Target {
+        pid: None,
+        ..members[leader].target()
+    };
     let forces_us = forces_at_once(scratch.path(), plan.members, plan.span.measure / 2)?;
     let single = SINGLE_CREATES.run(target, plan.span)?.sample.latency;
     let single = single.ok_or_else(|| Failure::Missing("no create was answered".into()))?;
 
     let runtime = tokio::runtime::Runtime::new().tried(|| "make a runtime".into())?;
-    let pause = runtime.block_on(until_the_next_write(members));
+    let pause = runtime.block_on(until_the_next_write(members, leader));
     let pause_ms =
         pause.map_err(|error| Failure::Missing(format!("the ensemble failed: {error}")))?;
     Ok(Round {
@@ -214,9 +208,47 @@ fn measure(
     })
 }
 
+/// Creates nodes through all members at once, and deletes them again. Returns the total rate, and
+/// the CPU time that the members spent on the creates.
+fn create_on_all(members: &[Server], span: Span) -> Outcome<(f64, Duration)> {
+    let cpu = || -> Outcome<Duration> {
+        let times = members.iter().map(|member| procfs::cpu_of(member.pid()));
+        times.sum()
+    };
+    let before = cpu()?;
+    let runs = std::thread::scope(|scope| {
+        let targets = members.iter().map(Server::target);
+        let run = |target| scope.spawn(move || PIPELINED_CREATES.run(target, span));
+        let threads: Vec<_> = targets.map(run).collect();
+        let runs = threads.into_iter().map(|thread| thread.join());
+        runs.map(|run| run.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect::<Outcome<Vec<_>>>()
+    })?;
+    let spent = cpu()?.saturating_sub(before);
+    runs.iter().try_for_each(Run::remove)?;
+    Ok((runs.iter().map(|run| run.sample.rate).sum(), spent))
+}
+
+/// Returns the index of the member that leads.
+fn leader(members: &[Server]) -> Outcome<usize> {
+    for (index, member) in members.iter().enumerate() {
+        let addr = member.target().addr;
+        let mut reply = String::new();
+        let queried = TcpStream::connect(addr).and_then(|mut stream| {
+            stream.write_all(b"srvr")?;
+            stream.read_to_string(&mut reply)
+        });
+        queried.tried(|| format!("send srvr to {addr}"))?;
+        if reply.contains("Mode: leader") {
+            return Ok(index);
+        }
+    }
+    Err(Failure::Deviation("the ensemble has no leader".into()))
+}
+
 type Lost = Box<dyn std::error::Error + Send + Sync>;
 
-async fn until_the_next_write(mut members: Vec<Server>) -> Result<f64, Lost> {
+async fn until_the_next_write(mut members: Vec<Server>, leader: usize) -> Result<f64, Lost> {
     let hosts: Vec<_> = members
         .iter()
         .map(|member| member.target().addr.to_string())
@@ -225,7 +257,7 @@ async fn until_the_next_write(mut members: Vec<Server>) -> Result<f64, Lost> {
     // Its own pauses are not what is measured.
     let client = client.with_retry(RetryForever::new(Duration::from_millis(1)));
     client.create("/pulse", "").await?;
-    let leader = members.pop().ok_or("there are no members")?;
+    let leader = members.remove(leader);
     let killed = Instant::now();
     leader.kill();
     // Sent when the old leader is gone for certain, so nobody else can have answered it.
@@ -295,7 +327,7 @@ impl Figures {
             let rounds = rounds.iter().map(|round| {
                 json!({
                     "start_ms": round.start_ms,
-                    "creates": round.creates.json(),
+                    "creates_per_second": round.creates,
                     "cpu_us_per_create": round.cpu_us,
                     "single_create_us": round.write_us,
                     "forces_at_once_us": round.forces_us,

@@ -16,7 +16,8 @@ use crate::recipes::{self, Load, Recipe};
 use crate::sample::{Sample, Spread};
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
-use crate::workload::{Span, Workload};
+use crate::warm_up;
+use crate::workload::{self, Span, Workload};
 
 const RAW: &str = "raw operations";
 const SDK: &str = "InterProcessMutex";
@@ -80,6 +81,9 @@ pub(crate) fn run(
             let scratch = tempfile::Builder::new().prefix("server-").tempdir_in(dir);
             let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
             let (server, _) = Server::start(*kind, programs, scratch.path(), forcing)?;
+            let lock = workload::named("lock-8").expect("a known workload");
+            let step = || Ok(lock.run(server.target(), warm_up::STEP)?.sample.rate);
+            warm_up::until_stable(format!("{kind}, {forcing}"), warm_up::minimum(*kind), step)?;
             let mut pair = [RAW, SDK].map(|way| Row {
                 way,
                 kind: *kind,
