@@ -7,6 +7,8 @@
 //! * [`members`]: the same for an ensemble of ours, also with leaders that are killed again and again.
 //! * [`mixed`]: whole members on the network, of which each is ours or one of Apache ZooKeeper.
 //! * [`promises`]: what such an ensemble promises when a member of ours leads it.
+//! * [`fencing`]: a session's request order across connections, on such an ensemble.
+//! * [`partitions`]: lock holders during its partitions and elections.
 //! * [`storm`]: three processes of `zk-server` that are killed, stopped, cut off from each other, and without power or room.
 //! * [`ensemble`]: whole members of an ensemble, their network, disks and clients in one thread, driven by one seed.
 //! * [`simulated`]: our server's engine and its networks in the test's own runtime, for tests about time.
@@ -29,6 +31,7 @@ pub mod ensemble;
 pub mod fencing;
 pub mod members;
 pub mod mixed;
+pub mod partitions;
 pub mod promises;
 pub mod recipe;
 pub mod recipe_fixture;

@@ -9,6 +9,7 @@ use testkit::apache::Distribution;
 use testkit::dump::SUPER_DIGEST;
 use testkit::options::Options;
 use testkit::process::{Cluster, Program};
+use testkit::proxy::Proxy;
 use testkit::raw::four_letter;
 use testkit::wait::{blocking, eventually};
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
@@ -34,6 +35,8 @@ pub struct Mixed {
     /// The members that currently run as [`Kind::Ours`], by index.
     embedded: Vec<Option<ZkServer>>,
     apache: Option<Program>,
+    /// The two members that each proxy connects.
+    proxies: Vec<([usize; 2], Proxy)>,
     /// Declared last, so that it is removed after the members have stopped.
     _directory: TempDir,
 }
@@ -65,7 +68,24 @@ impl Mixed {
             cluster: cluster.expect("a cluster"),
             embedded: (0..voters + observers).map(|_| None).collect(),
             apache: apache.map(Distribution::program),
+            proxies: Vec::new(),
             _directory: directory,
+        }
+    }
+
+    /// Makes members that start later connect through proxies, for [`isolate`](Self::isolate).
+    ///
+    /// # Panics
+    /// If ports are not available.
+    pub async fn route_through_proxies(&mut self) {
+        let proxies = self.cluster.route_through_proxies().await;
+        self.proxies = proxies.expect("proxies");
+    }
+
+    /// Silently partitions one member from the others, or with `None` heals the partition.
+    pub fn isolate(&self, member: Option<usize>) {
+        for (ends, proxy) in &self.proxies {
+            proxy.silence(member.is_some_and(|member| ends.contains(&member)));
         }
     }
 

@@ -88,6 +88,7 @@ pub struct ClientBuilder {
     session_timeout: Duration,
     connect_patience: Duration,
     allow_read_only: bool,
+    quorum_heartbeat: bool,
     expiry: ExpiryPolicy,
     credentials: Vec<(String, Secret)>,
     max_request_bytes: usize,
@@ -108,6 +109,7 @@ impl fmt::Debug for ClientBuilder {
             .field("hosts", &self.hosts)
             .field("session_timeout", &self.session_timeout)
             .field("allow_read_only", &self.allow_read_only)
+            .field("quorum_heartbeat", &self.quorum_heartbeat)
             .field("expiry", &self.expiry)
             .field("credentials", &self.credentials)
             .field("connector", &self.connector)
@@ -162,6 +164,7 @@ impl ClientBuilder {
             session_timeout: SESSION_TIMEOUT,
             connect_patience: CONNECT_PATIENCE,
             allow_read_only: false,
+            quorum_heartbeat: true,
             expiry: ExpiryPolicy::NewSession,
             credentials: Vec::new(),
             max_request_bytes: DEFAULT_MAX_FRAME,
@@ -229,6 +232,18 @@ impl ClientBuilder {
     #[doc(alias("canBeReadOnly", "read_only"))]
     pub fn allow_read_only(mut self, allow: bool) -> Self {
         self.allow_read_only = allow;
+        self
+    }
+
+    /// Sets whether [`safe_for`](Client::safe_for), and so every lock, relies on
+    /// [quorum heartbeats](Client::quorum_heartbeat). Enabled by default.
+    ///
+    /// If disabled, any reply extends the safety deadline and no heartbeats are sent. That is safe
+    /// with a standalone server. In an ensemble, a lock holder that is partitioned together with
+    /// its server keeps working after the next client has acquired the lock, for longer than
+    /// `syncLimit` ticks, so the resource must check fencing tokens.
+    pub fn quorum_heartbeat(mut self, enabled: bool) -> Self {
+        self.quorum_heartbeat = enabled;
         self
     }
 
@@ -520,6 +535,7 @@ impl ClientBuilder {
             hosts: self.hosts.list.iter().map(Host::to_string).collect(),
             timeout_ms,
             allow_read_only: self.allow_read_only,
+            quorum_heartbeat: self.quorum_heartbeat,
             renew: self.expiry == ExpiryPolicy::NewSession,
             credentials: self.credentials,
             max_request,

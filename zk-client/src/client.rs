@@ -187,18 +187,13 @@ impl Client {
         StateChanges::new(self.shared.states.clone(), || self.state())
     }
 
-    /// For how much longer the session is not in doubt if the server sends nothing more. At zero, stop using what belongs
-    /// to the session, such as a lock, or check it again. It is also zero without a connection, and while the server is
-    /// cut off from its ensemble.
+    /// Returns for how much longer the connection counts as healthy if the server sends nothing
+    /// more. Zero without a connection, and on a read-only server.
     ///
-    /// The time ends at the earlier of two moments:
-    ///
-    /// * A session timeout after the newest answered request (or ping) was *sent*: then the server may end the session.
-    /// * Two thirds of the session timeout after something was received: then the connection counts as lost.
-    ///
-    /// This does not protect against every case. The clocks of client and server may differ in speed, and the clock of a
-    /// machine that is suspended stands still. A member of an ensemble that is cut off from its leader still answers for
-    /// a while. What must never be done twice needs a check of the lock node's `czxid` where it is done.
+    /// The time ends two thirds of the session timeout after the last byte was received, or a
+    /// session timeout after the last answered request was sent, whichever is earlier. A server
+    /// that is partitioned from its quorum keeps replying for a while, so use
+    /// [`safe_for`](Self::safe_for) to decide whether a lock is still held.
     pub fn trusted_for(&self) -> Duration {
         match self.with_state(Trust::remaining) {
             (
@@ -211,16 +206,26 @@ impl Client {
         }
     }
 
-    /// For how much longer no server can end the session, even if it hears nothing more from this client. Until then no
-    /// other client can get what belongs to the session, such as a lock.
+    /// Returns the time left until the *safety deadline*, before which the ensemble cannot expire
+    /// the session, and so no other client can take over its locks.
     ///
-    /// This is a session timeout from the moment when the newest answered request (or ping) was *sent*. It goes on
-    /// without a connection, where [`trusted_for`](Self::trusted_for) is zero. Answers of a server that is cut off from
-    /// its ensemble do not count. Zero means that a server may have ended the session, that there is none, or that it is
-    /// being closed.
+    /// Only evidence that a quorum has confirmed extends the deadline; replies to pings and reads
+    /// do not. On a session that does not write, it therefore runs down to zero unless a
+    /// [`quorum_heartbeat`](Self::quorum_heartbeat) is held. With one, it stays between about 40%
+    /// and 100% of the session timeout. It keeps counting down through a lost connection, and is
+    /// zero without a session or while the client closes.
     ///
-    /// Stop work under a lock when this is zero, not when the session is [`Lost`](SessionState::Lost), which is at least
-    /// a third of the timeout later. The limits are those of `trusted_for`.
+    /// Stop work under a lock when this reaches zero. [`Lost`](SessionState::Lost) comes later.
+    ///
+    /// # Assumptions
+    ///
+    /// * The servers' `tickTime` is at most half the negotiated session timeout. They enforce that
+    ///   unless `minSessionTimeout` is lowered.
+    /// * An observer is connected to the leader, not to an `observerMasterPort`.
+    /// * The client's clock is not slower than the servers', and its machine is not suspended.
+    /// * No operator or other client closes the session.
+    ///
+    /// What must never happen twice also needs a fencing token, checked where it takes effect.
     pub fn safe_for(&self) -> Duration {
         match self.with_state(Trust::safe) {
             (state, safe) if state.session_id().is_some() => safe,
@@ -241,6 +246,10 @@ impl Client {
             let standstill_ms = self.shared.trust.standstill_ms()?;
             (latest.session_id() == Some(session)).then(|| standstill_words(standstill_ms).into())
         })
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.shared
     }
 
     /// The state with what the clock says of it.

@@ -76,6 +76,7 @@ mod namespace;
 mod ops;
 mod reaper;
 pub mod retry;
+mod safety;
 mod schema;
 mod servers;
 mod session;
@@ -93,6 +94,7 @@ pub use error::{Error, ErrorKind, Outcome};
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use listeners::{BackgroundError, BackgroundErrors};
 pub use ops::*;
+pub use safety::QuorumHeartbeat;
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};
 pub use session::{SessionState, StateChanges};
 #[cfg(feature = "rustls")]

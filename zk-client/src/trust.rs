@@ -1,7 +1,7 @@
 //! What handles know of a session without its task: until when it can be relied on, and whether the task runs at all. Numbers
 //! that the task writes and anybody reads, without a lock. It must not know how they come about; that is `core`.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -27,6 +27,10 @@ pub(crate) struct Trust {
     /// Milliseconds after `origin` from which on a server may have ended it, or its connection counts as dead; `u64::MAX`
     /// for none.
     doubt: AtomicU64,
+    /// The number of live `QuorumHeartbeat`s.
+    holders: AtomicUsize,
+    /// Notified when `unsafe_from` changes while there are holders.
+    extended: Notify,
     /// How often requests were lost with their connection or session.
     losses: AtomicU64,
     /// The client is over, and its last session is known to be.
@@ -50,6 +54,8 @@ impl Trust {
             until: AtomicU64::new(u64::MAX),
             unsafe_from: AtomicU64::new(u64::MAX),
             doubt: AtomicU64::new(u64::MAX),
+            holders: AtomicUsize::new(0),
+            extended: Notify::new(),
             losses: AtomicU64::new(0),
             end_confirmed: AtomicBool::new(false),
             left: AtomicBool::new(false),
@@ -58,6 +64,27 @@ impl Trust {
             stood_still: AtomicU64::new(0),
             stands_still: Notify::new(),
         }
+    }
+
+    /// Counts a holder. Returns true if it is the only one.
+    pub(crate) fn add_holder(&self) -> bool {
+        self.holders.fetch_add(1, Ordering::SeqCst) == 0
+    }
+
+    pub(crate) fn remove_holder(&self) {
+        self.holders.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_holding(&self) -> bool {
+        self.holders.load(Ordering::SeqCst) > 0
+    }
+
+    pub(crate) fn safety_deadline(&self) -> u64 {
+        self.unsafe_from.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn extended(&self) -> &Notify {
+        &self.extended
     }
 
     /// By when the task runs again.
@@ -118,7 +145,11 @@ impl Trust {
     #[must_use]
     pub(crate) fn set(&self, doubt_ms: u64, unsafe_from_ms: u64, until_ms: u64) -> bool {
         self.doubt.store(doubt_ms, Ordering::Release);
-        self.unsafe_from.store(unsafe_from_ms, Ordering::Release);
+        if self.unsafe_from.swap(unsafe_from_ms, Ordering::SeqCst) != unsafe_from_ms
+            && self.is_holding()
+        {
+            self.extended.notify_waiters();
+        }
         self.until.swap(until_ms, Ordering::AcqRel) == OVER
     }
 

@@ -61,8 +61,8 @@ pub enum ErrorKind {
     /// Something was held, or waited for by a recipe that is told to fail then, and is no more: this client does not have it, and
     /// another one may.
     Lost(Loss),
-    /// No server that takes writes has answered for a whole session timeout: somebody else may hold from now on. Whether this
-    /// client holds still is not known yet; [`settled`](crate::Guard::settled) waits until it is.
+    /// The safety deadline has passed, so another client may hold this now. Whether this client
+    /// still does is not known yet; [`settled`](crate::Guard::settled) waits until it is.
     Unsafe,
     /// Whether something is held is in doubt, because the connection is lost. See
     /// [`HoldState::Suspended`](crate::HoldState::Suspended).
@@ -324,8 +324,7 @@ impl fmt::Display for Error {
                 let next = self.next.unwrap_or(again);
                 write!(
                     f,
-                    "what is held at {path} may be held by somebody else from now on: no server answered for a whole session \
-                     timeout{why}; {next}"
+                    "{path} may be lost: no quorum confirmed the session before its safety deadline{why}; {next}"
                 )
             }
             ErrorKind::Suspended => write!(
@@ -512,8 +511,8 @@ mod tests {
             ),
             (
                 ErrorKind::Unsafe,
-                "what is held at /locks/a may be held by somebody else from now on: no server answered for a whole session \
-                 timeout; wait until that is settled, or acquire it again"
+                "/locks/a may be lost: no quorum confirmed the session before its safety deadline; \
+                 wait until that is settled, or acquire it again"
                     .to_owned(),
             ),
             (

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::{Server, failed, reserve_port};
 use crate::options::Options;
+use crate::proxy::Proxy;
 
 /// [`Server`]s that are configured as one ensemble. The caller starts each of them.
 #[derive(Debug)]
@@ -55,9 +56,34 @@ impl Cluster {
         self.peer_addrs[member]
     }
 
-    /// Makes `from` reach `to` at these quorum and election addresses, such as those of
-    /// [proxies](crate::proxy), from its next start on.
-    pub fn route(&mut self, from: usize, to: usize, [quorum, election]: [SocketAddr; 2]) {
+    /// Routes all connections between members through proxies, from their next start on. Returns
+    /// each proxy with the connecting and the listening member.
+    ///
+    /// # Errors
+    /// If a proxy fails to start.
+    ///
+    /// # Cancellation
+    /// Leaves some members routed to proxies that have stopped.
+    pub async fn route_through_proxies(&mut self) -> Result<Vec<([usize; 2], Proxy)>, String> {
+        let mut proxies = Vec::new();
+        for from in 0..self.members.len() {
+            for to in (0..self.members.len()).filter(|to| *to != from) {
+                let mut addrs = self.peer_addrs(to);
+                for addr in &mut addrs {
+                    let proxy = Proxy::start_unframed(*addr).await;
+                    let proxy =
+                        proxy.map_err(|error| format!("failed to start a proxy: {error}"))?;
+                    *addr = proxy.addr();
+                    proxies.push(([from, to], proxy));
+                }
+                self.route(from, to, addrs);
+            }
+        }
+        Ok(proxies)
+    }
+
+    /// Makes `from` reach `to` at these quorum and election addresses.
+    fn route(&mut self, from: usize, to: usize, [quorum, election]: [SocketAddr; 2]) {
         let role = match to < self.voters {
             true => "participant",
             false => "observer",

@@ -38,6 +38,10 @@ use zk_proto::OpCode;
 
 use self::relay::{Connection, Stream};
 
+/// The opcode under which faults and [`Proxy::requests`] see the client's quorum heartbeat, so that
+/// it is not mistaken for a test's own multi.
+pub const HEARTBEAT: OpCode = OpCode::CHECK;
+
 /// Capacity of each direction of an in-memory connection.
 pub const DUPLEX_BYTES: usize = 1 << 20;
 

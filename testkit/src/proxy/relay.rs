@@ -9,10 +9,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode as _, Reader};
-use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, RequestHeader};
+use zk_proto::session::{
+    ConnectRequest, ConnectResponse, QUORUM_HEARTBEAT, ReplyHeader, RequestHeader,
+};
 use zk_proto::{ErrorCode, OpCode, Xid};
 
-use super::{Control, Direction, Reach, Shared};
+use super::{Control, Direction, HEARTBEAT, Reach, Shared};
 use crate::raw::{self, Body};
 
 /// Larger than any frame in a test, and smaller than any four-letter word read as a length.
@@ -242,6 +244,8 @@ impl<'a> Connection<'a> {
     fn on_request(&self, frame: &Bytes) -> Option<Verdict> {
         let mut reader = Reader::new(frame, "RequestHeader");
         let RequestHeader { xid, op } = RequestHeader::decode(&mut reader).ok()?;
+        let is_heartbeat = op == OpCode::MULTI && frame[reader.position()..] == *QUORUM_HEARTBEAT;
+        let op = if is_heartbeat { HEARTBEAT } else { op };
         let mut faults = self.shared.faults();
         faults.requests.push(op);
         if faults.hold_at.contains(&op) {

@@ -20,7 +20,7 @@ pub struct Members {
     cluster: Cluster,
     disks: Vec<LossyDisk>,
     /// The connecting member, the listening member, and the proxy for one of its two ports.
-    proxies: Vec<(usize, usize, Proxy)>,
+    proxies: Vec<([usize; 2], Proxy)>,
     /// How often a member has exited because its disk was full.
     pub without_room: usize,
 }
@@ -48,21 +48,11 @@ impl Members {
             .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
             .with_lines(settings);
         let mut cluster = Cluster::new(&options, directory, MEMBERS, 0)?;
-        let (mut disks, mut proxies) = (Vec::new(), Vec::new());
-        for from in 0..MEMBERS {
-            let data = cluster.members[from].data_dir();
+        let proxies = cluster.route_through_proxies().await?;
+        let mut disks = Vec::new();
+        for member in &cluster.members {
+            let data = member.data_dir();
             disks.push(LossyDisk::new(&data, &data.with_file_name("unforced"))?);
-            for to in (0..MEMBERS).filter(|to| *to != from) {
-                let mut addrs = cluster.peer_addrs(to);
-                for addr in &mut addrs {
-                    let proxy = Proxy::start_unframed(*addr).await;
-                    let proxy =
-                        proxy.map_err(|error| format!("failed to start a proxy: {error}"))?;
-                    *addr = proxy.addr();
-                    proxies.push((from, to, proxy));
-                }
-                cluster.route(from, to, addrs);
-            }
         }
         let mut members = Self {
             program: program.clone(),
@@ -112,8 +102,8 @@ impl Members {
         self.supervise()?;
         match change {
             Change::Between(one, other, passage) => {
-                for (from, to, proxy) in &self.proxies {
-                    if [(one, other), (other, one)].contains(&(*from, *to)) {
+                for (ends, proxy) in &self.proxies {
+                    if [[one, other], [other, one]].contains(ends) {
                         proxy.refuse(passage == Passage::Ended);
                         if passage == Passage::Ended {
                             proxy.cut();

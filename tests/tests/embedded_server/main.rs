@@ -16,5 +16,6 @@ mod on_network;
 mod paused;
 mod queues;
 mod refusals;
+mod safety_deadline;
 mod storm;
 mod transactions;

@@ -9,7 +9,7 @@ use testkit::dump;
 use testkit::wait::{PATIENCE, blocking, eventually, soon};
 use tests::mixed::Kind::{Apache, Ours};
 use tests::mixed::{Kind, Mixed};
-use tests::{fencing, promises};
+use tests::{fencing, partitions, promises};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
@@ -445,4 +445,20 @@ async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
     let apache = Distribution::chosen().unwrap();
     let mut ensemble = Mixed::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Apache ZooKeeper"]
+async fn lock_holders_stop_in_time_when_partitioned_with_an_apache_server() {
+    let apache = Distribution::chosen().unwrap();
+    for tick_ms in [400, 1000] {
+        partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn work_survives_a_rolling_restart_of_apache_but_not_a_lost_quorum() {
+    let apache = Distribution::chosen().unwrap();
+    partitions::work_survives_restarts_but_not_a_lost_quorum(Some(&apache), Apache).await;
 }

@@ -63,8 +63,17 @@ impl DoubleBarrier {
         let (event, zxid) = ("entered", None);
         let entered = answer::Event { event, path, zxid };
         // If it is another session already, `leave` says so.
-        let member = InSession::new(client, client.session_id(), Vec::new());
-        match keep(member, self.hold.command(), &mut signals, output, &entered).await? {
+        let member = InSession::new(client, client.session_id(), Vec::new()).await;
+        match keep(
+            client.session_timeout(),
+            member,
+            self.hold.command(),
+            &mut signals,
+            output,
+            &entered,
+        )
+        .await?
+        {
             End::Whole(status) => leave(inside, path, status, &mut signals).await,
             lost => lost.status(path),
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use zk_client::Client;
 use zk_client::retry::{Retry, RetryForever};
 use zk_recipes::{FencingToken, LeaderLatch, LeaderSelector, QueueKind};
 
@@ -72,7 +73,16 @@ impl Latch {
         let guard = guard.ok_or_else(|| self.hold.others_hold(path))?;
         let leads = leads(path, &self.id, guard.fencing_token());
         let term = Guarded::of(guard, &[path]);
-        let end = lead(term, path, &leads, &self.hold, &mut signals, output).await?;
+        let end = lead(
+            &client,
+            term,
+            path,
+            &leads,
+            &self.hold,
+            &mut signals,
+            output,
+        )
+        .await?;
         end.status(path)
     }
 }
@@ -123,7 +133,16 @@ impl Elect {
                 term => term?.ok_or_else(|| self.hold.others_hold(path))?,
             };
             let leads = leads(path, &self.id, term.fencing_token());
-            let end = lead(term, path, &leads, &self.hold, &mut signals, output).await?;
+            let end = lead(
+                &client,
+                term,
+                path,
+                &leads,
+                &self.hold,
+                &mut signals,
+                output,
+            )
+            .await?;
             let has_ended = match end {
                 End::Whole(_) => self.hold.command().is_empty(),
                 End::Lost { .. } => false,
@@ -151,6 +170,7 @@ fn leads<'a>(path: &'a str, id: &'a str, token: FencingToken) -> answer::Leader<
 
 /// Leads for one term, of which others are told with `leads`.
 async fn lead(
+    client: &Client,
     term: impl Held,
     path: &str,
     leads: &dyn Answer,
@@ -158,7 +178,15 @@ async fn lead(
     signals: &mut Signals,
     output: &mut Output,
 ) -> Result<End, Failure> {
-    let end = keep(term, hold.command(), signals, output, leads).await?;
+    let end = keep(
+        client.session_timeout(),
+        term,
+        hold.command(),
+        signals,
+        output,
+        leads,
+    )
+    .await?;
     if let End::Lost { loss, .. } = end {
         tell(hold.command(), output, &answer::Lost { path, loss }).await;
     }

@@ -259,9 +259,17 @@ impl Create {
         }
         let token = created.stat.czxid.0.cast_unsigned();
         let tokens = vec![(path.to_owned(), token)];
-        let node = InSession::new(client, created.stat.ephemeral_owner, tokens);
+        let node = InSession::new(client, created.stat.ephemeral_owner, tokens).await;
         let mut signals = Signals::handle(&self.command)?;
-        let end = keep(node, &self.command, &mut signals, output, &answer).await?;
+        let end = keep(
+            client.session_timeout(),
+            node,
+            &self.command,
+            &mut signals,
+            output,
+            &answer,
+        )
+        .await?;
         end.status(path)
     }
 }

@@ -132,7 +132,8 @@ pub(super) async fn show(
         zxid: Some(since),
     };
     let end = tokio::select! {
-        end = keep(shown, command, signals, output, &first) => end?,
+        // The session timeout is irrelevant: `shown` has no deadline.
+        end = keep(Duration::ZERO, shown, command, signals, output, &first) => end?,
         never = tells => never,
     };
     end.status(path)

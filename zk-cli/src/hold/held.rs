@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use zk_client::{Client, SessionId, StateChanges};
+use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
 use zk_recipes::{Guard, HoldChanges, HoldState, Loss};
 
 /// How long a release may take. What is not released by then goes with the session, at the end of the process.
@@ -85,11 +85,20 @@ pub(crate) struct InSession {
     changes: StateChanges,
     session: SessionId,
     tokens: Vec<(String, u64)>,
+    _heartbeat: QuorumHeartbeat,
 }
 
 impl InSession {
-    pub(crate) fn new(client: &Client, session: SessionId, tokens: Vec<(String, u64)>) -> Self {
+    /// Waits until a quorum has confirmed the session, or it has ended.
+    pub(crate) async fn new(
+        client: &Client,
+        session: SessionId,
+        tokens: Vec<(String, u64)>,
+    ) -> Self {
+        let heartbeat = client.quorum_heartbeat();
+        client.wait_until_safe(session).await;
         Self {
+            _heartbeat: heartbeat,
             changes: client.state_changes(),
             client: client.clone(),
             session,

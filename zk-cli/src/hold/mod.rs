@@ -179,7 +179,15 @@ where
     let token = guard.fencing_token();
     let acquired = answer::Acquired { path, token };
     let held = Guarded::of(guard, paths);
-    let end = keep(held, command, &mut signals, output, &acquired).await?;
+    let end = keep(
+        client.session_timeout(),
+        held,
+        command,
+        &mut signals,
+        output,
+        &acquired,
+    )
+    .await?;
     end.status(path)
 }
 
@@ -263,6 +271,7 @@ impl End {
 
 /// Holds what was acquired, as the [page](self) says, and releases it.
 pub(crate) async fn keep(
+    session_timeout: Duration,
     held: impl Held,
     command: &[OsString],
     signals: &mut Signals,
@@ -273,7 +282,7 @@ pub(crate) async fn keep(
         if !output.quiet {
             output.print(acquired)?;
         }
-        return work_under(held, Work::Input(end_of_input()?), signals).await;
+        return work_under(session_timeout, held, Work::Input(end_of_input()?), signals).await;
     }
     output.tell(acquired).await;
     let tokens = held.tokens();
@@ -287,7 +296,13 @@ pub(crate) async fn keep(
         variables.push((nested::SESSIONS, nested::sessions(session)));
     }
     let group = Group::start(command, &variables)?;
-    work_under(held, Work::Command(Box::new(group)), signals).await
+    work_under(
+        session_timeout,
+        held,
+        Work::Command(Box::new(group)),
+        signals,
+    )
+    .await
 }
 
 /// What is done while something is held.
@@ -327,11 +342,12 @@ impl Work {
 
 /// Watches over work under something `held` until it ends, and releases.
 async fn work_under(
+    session_timeout: Duration,
     mut held: impl Held,
     mut work: Work,
     signals: &mut Signals,
 ) -> Result<End, Failure> {
-    let mut hold = phase::Hold::default();
+    let mut hold = phase::Hold::new(session_timeout);
     let (status, phase) = loop {
         let (phase, order, again) = hold.look_at(&held);
         if let Some(order) = order {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use zk_recipes::HoldState;
 
-/// The work is told to end when this part of the session timeout is left: after two thirds without an answer the client looks for
-/// another server, for which it has as long as the work then has for its end.
+/// The command gets SIGTERM when this fraction of the session timeout is left. By then the client
+/// has given up on a silent server and tried another one.
 const WARNING: u32 = 6;
 /// The work is killed when this part is left: large processes take their time to go.
 const KILL: u32 = 50;
@@ -37,22 +37,25 @@ pub(super) enum Order {
 }
 
 /// Something that is held.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Hold {
     phase: Phase,
-    /// The longest time that the session was ever safe for: after each answer that is nearly the timeout on which client and
-    /// server agreed.
+    /// The negotiated session timeout.
     timeout: Duration,
 }
 
 impl Hold {
+    pub(super) fn new(timeout: Duration) -> Self {
+        let phase = Phase::Held;
+        Self { phase, timeout }
+    }
+
     /// The phase now, an order that is due, and after which time to look again if there is no news. `safe_for` is the client's.
     pub(super) fn look(
         &mut self,
         state: HoldState,
         safe_for: Duration,
     ) -> (Phase, Option<Order>, Option<Duration>) {
-        self.timeout = self.timeout.max(safe_for);
         let warning = self.timeout / WARNING;
         let kill = (self.timeout / KILL).max(MARGIN);
         let now = if state.is_final() || safe_for <= kill {
@@ -94,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_lost_connection_ends_the_work_before_others_can_hold() {
-        let mut hold = Hold::default();
+        let mut hold = Hold::new(ms(6_000));
         assert_eq!(
             hold.look(HELD, ms(6_000)),
             (Phase::Held, None, Some(ms(5_000)))
@@ -120,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_short_doubt_interrupts_nothing() {
-        let mut hold = Hold::default();
+        let mut hold = Hold::new(ms(6_000));
         for (state, safe_for) in [(HELD, 6_000), (DOUBT, 1_001), (HELD, 5_999)] {
             let (phase, order, _) = hold.look(state, ms(safe_for));
             assert_eq!((phase, order), (Phase::Held, None));
@@ -129,7 +132,7 @@ mod tests {
 
     #[test]
     fn work_that_was_told_to_end_is_not_whole_and_may_take_its_time_once_the_connection_is_back() {
-        let mut hold = Hold::default();
+        let mut hold = Hold::new(ms(6_000));
         hold.look(HELD, ms(6_000));
         hold.look(DOUBT, ms(500));
         assert_eq!(
@@ -140,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_loss_without_a_warning_kills_at_once() {
-        let mut hold = Hold::default();
+        let mut hold = Hold::new(ms(6_000));
         hold.look(HELD, ms(6_000));
         let lost = HoldState::Lost(Loss::NodeDeleted);
         assert_eq!(

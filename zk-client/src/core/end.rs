@@ -11,6 +11,7 @@ use zk_proto::{OpCode, SessionId, Zxid};
 use super::attempts::Why;
 use super::event::{Output, ReplyTo, Submission, Time, may_change};
 use super::inflight::{Purpose, Sent};
+use super::quorum::Evidence;
 use super::standstill::words;
 use super::{Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
@@ -100,6 +101,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.out.clear();
         self.taken = None;
         self.keepalive.connection_lost();
+        self.evidence.connection_lost();
         self.credentials.connection_lost();
         self.watches.connection_lost();
         let sent = self.requests.take_sent();
@@ -201,6 +203,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.last_zxid = Zxid(0);
         let timeout_ms = u64::try_from(self.config.timeout_ms).unwrap_or(1);
         self.keepalive.session_ended(timeout_ms);
+        self.evidence = Evidence::default();
     }
 
     pub(super) fn finish(&mut self, end: End) {

@@ -135,6 +135,8 @@ pub(crate) enum Input<'a, S> {
     Probed { host: usize, writable: bool },
     /// The ensemble has these hosts from now on; at least one. A probe that is out is void.
     Hosts(Vec<String>),
+    /// Whether anything relies on the safety deadline, and so needs quorum heartbeats.
+    Holding(bool),
     /// End the session at the server, after what was sent.
     Close,
     /// The last handle is gone.

@@ -11,6 +11,7 @@ use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 use super::event::{Answer, Output, ReplyTo, Time, WatchKind};
 use super::handshake::{self, Welcome, read_response};
 use super::inflight::{Purpose, Sent};
+use super::quorum::proves_commit;
 use super::{End, Phase, SessionCore, lengths};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
@@ -137,6 +138,9 @@ impl<S: ReplyTo> SessionCore<S> {
     ) -> Result<(), Broken> {
         match header.xid {
             Xid::PING => {
+                if let Some(sent) = self.keepalive.oldest_ping().filter(|_| self.is_writable()) {
+                    self.evidence.replied(now, sent);
+                }
                 if self.keepalive.ponged() {
                     self.rotation.succeeded();
                 }
@@ -242,12 +246,25 @@ impl<S: ReplyTo> SessionCore<S> {
             ErrorCode::SESSION_EXPIRED | ErrorCode::SESSION_MOVED
         ) {
             self.keepalive.proved(sent.at);
+            // The eager ACL check rejects a request before it renews the session.
+            if self.is_writable() && !EARLY_REJECTIONS.contains(&header.err) {
+                self.evidence.replied(now, sent.at);
+            }
             if matches!(sent.purpose, Purpose::User(_)) {
                 self.rotation.succeeded();
             }
         }
+        let committed = self.is_writable()
+            && matches!(&body, Body::Whole(body) if proves_commit(sent.op, header.err, body));
+        if committed {
+            self.evidence.committed(sent.stamp);
+        }
         let slot = match sent.purpose {
             Purpose::User(slot) => slot,
+            Purpose::Heartbeat => {
+                self.heartbeat_replied(now, header.err, committed);
+                return Ok(());
+            }
             Purpose::Upkeep => {
                 let refused = header.err != ErrorCode::OK;
                 if refused && again {

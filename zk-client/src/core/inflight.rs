@@ -12,6 +12,7 @@ use zk_proto::jute::Encode;
 use zk_proto::{OpCode, Xid};
 
 use super::event::{Submission, Time, WatchKind};
+use super::quorum::Stamp;
 
 /// Whose answer it is.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub(crate) enum Purpose<S> {
     Upkeep,
     /// The same: one kind of persistent watch is removed at this path, and others stay there. Servers before 3.9 refuse that.
     Removal(String),
+    /// A quorum heartbeat.
+    Heartbeat,
     /// The end of the session.
     Close,
 }
@@ -40,6 +43,7 @@ pub(crate) struct Sent<S> {
     pub(crate) bytes: usize,
     /// When it was sent: its answer shows that the session lived on from then (fs K3).
     pub(crate) at: Time,
+    pub(crate) stamp: Stamp,
 }
 
 #[derive(Debug)]
@@ -67,6 +71,17 @@ impl<S> InFlight<S> {
     /// Lets requests wait for the next connection, or not any more.
     pub(crate) fn hold_back(&mut self, held_back: bool) {
         self.held_back = held_back;
+    }
+
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.held_back
+    }
+
+    /// Sets what the request that was just sent proves if it commits.
+    pub(crate) fn stamp_last(&mut self, stamp: Stamp) {
+        if let Some(sent) = self.sent.back_mut() {
+            sent.stamp = stamp;
+        }
     }
 
     /// Whether more requests should be given in.
@@ -127,6 +142,7 @@ impl<S> InFlight<S> {
             purpose: Purpose::User(slot),
             bytes,
             at,
+            stamp: Stamp::default(),
         });
     }
 
@@ -154,6 +170,7 @@ impl<S> InFlight<S> {
             purpose,
             bytes,
             at,
+            stamp: Stamp::default(),
         });
     }
 

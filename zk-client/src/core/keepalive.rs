@@ -105,6 +105,15 @@ impl Keepalive {
         }
     }
 
+    /// Returns when the oldest unanswered ping, or the connect request, was sent.
+    pub(crate) fn oldest_ping(&self) -> Option<Time> {
+        self.pings.front().copied()
+    }
+
+    pub(crate) fn last_heard(&self) -> Time {
+        self.last_heard
+    }
+
     /// Pings that were sent and not answered.
     pub(crate) fn unanswered_pings(&self) -> usize {
         self.pings.len()
@@ -153,7 +162,8 @@ impl Keepalive {
             .plus(idle.min(half).min(LONGEST_SILENCE_MS + 1))
     }
 
-    /// Until then no server can have ended the session for its silence. `None` if nothing is known of it.
+    /// Returns until when the session lives if its server is in contact with the leader. `quorum`
+    /// has the deadline that does not assume that.
     pub(crate) fn safe_until(&self) -> Option<Time> {
         self.proof.map(|proof| proof.safe_until)
     }

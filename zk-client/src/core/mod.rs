@@ -10,6 +10,7 @@
 //! | `handshake` | what a connect response means |
 //! | `inflight` | xids, matching, who waits for what |
 //! | `keepalive` | pings, dead connections, local judgement of expiry |
+//! | `quorum` | the safety deadline, and the heartbeats that extend it |
 //! | `watches` | who is told of an event, what is set again, what is removed |
 //! | `reconnect` | which host next, and when |
 //! | `moving` | whether a new list of hosts moves this client, and how |
@@ -46,6 +47,7 @@ mod keepalive;
 mod lengths;
 mod moving;
 mod patience;
+mod quorum;
 mod reconnect;
 mod sending;
 mod standstill;
@@ -74,6 +76,7 @@ use inflight::InFlight;
 use keepalive::Keepalive;
 pub(crate) use lengths::check_credentials;
 use moving::Leaving;
+use quorum::Evidence;
 use reconnect::Rotation;
 pub(crate) use standstill::words as standstill_words;
 use watches::{Delivery, Watches};
@@ -93,6 +96,8 @@ pub(crate) struct Config {
     pub(crate) hosts: Vec<String>,
     pub(crate) timeout_ms: i32,
     pub(crate) allow_read_only: bool,
+    /// Base the safety deadline on commits instead of replies.
+    pub(crate) quorum_heartbeat: bool,
     /// Build a new session after one is lost.
     pub(crate) renew: bool,
     pub(crate) credentials: Vec<(String, Secret)>,
@@ -145,6 +150,9 @@ pub(crate) struct SessionCore<S> {
     /// The newest change that an answer showed: a server that has not seen it must not take the session.
     last_zxid: Zxid,
     keepalive: Keepalive,
+    evidence: Evidence,
+    /// Whether anything relies on the safety deadline.
+    holding: bool,
     rotation: Rotation,
     attempts: Attempts,
     /// Since when somebody waits for a connection.
@@ -187,6 +195,8 @@ impl<S: ReplyTo> SessionCore<S> {
             seen_writable: false,
             last_zxid: Zxid(0),
             keepalive: Keepalive::new(timeout_ms),
+            evidence: Evidence::default(),
+            holding: false,
             rotation: Rotation::new(hosts.len(), config.jitter_ms, config.seed),
             attempts: Attempts::new(hosts),
             waiting_since: None,
@@ -238,6 +248,7 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::Refused(why) => self.disconnected(now, why.into()),
             Input::Probed { host, writable } => self.probed(now, host, writable),
             Input::Hosts(hosts) => self.replace_hosts(now, hosts),
+            Input::Holding(holding) => self.holding = holding,
             Input::Close => self.close(now, self.keepalive.close_ms()),
             Input::LetGo => self.let_go(now),
             Input::DeclaredOver => self.give_session_up(now),
@@ -245,6 +256,9 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::Tick | Input::Leaving => {}
         }
         self.leave_host(now);
+        if !self.leaving {
+            self.send_heartbeat(now);
+        }
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
@@ -269,8 +283,13 @@ impl<S: ReplyTo> SessionCore<S> {
             Phase::Live { probing, .. } => {
                 let alive = self.keepalive.read_deadline().min(self.keepalive.ping_at());
                 let probe = probing.as_ref().and_then(|probing| probing.next);
-                let others = probe.into_iter().chain(self.leaves_at());
-                others.fold(alive, Time::min)
+                let others = [
+                    probe,
+                    self.leaves_at(),
+                    self.heartbeat_at(),
+                    self.failover_at(),
+                ];
+                others.into_iter().flatten().fold(alive, Time::min)
             }
         };
         let expiry = self.session_expiry().unwrap_or(phase);
@@ -288,7 +307,10 @@ impl<S: ReplyTo> SessionCore<S> {
     /// session is being closed: it ends as soon as a server hears of that.
     pub(crate) fn session_unsafe(&self) -> Option<Time> {
         self.session.as_ref().filter(|_| self.closing.is_none())?;
-        self.keepalive.safe_until()
+        match self.config.quorum_heartbeat {
+            true => Some(self.evidence.deadline()),
+            false => self.keepalive.safe_until(),
+        }
     }
 
     /// From when on the session is unsafe, or its connection counts as dead, whether or not anybody has noticed.
@@ -333,6 +355,9 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         if self.patience_ends().is_some_and(|end| now >= end) {
             self.give_up_waiting();
+        }
+        if self.failover_at().is_some_and(|at| now >= at) {
+            self.drop_connection(now, "timed out waiting for a quorum heartbeat".into());
         }
         match &mut self.phase {
             Phase::Waiting { until } if now >= *until => self.connect(now),
@@ -432,6 +457,12 @@ impl<S: ReplyTo> SessionCore<S> {
         let Phase::Greeting { host, .. } = self.phase else {
             return;
         };
+        if let Some(sent) = self.keepalive.oldest_ping().filter(|_| !read_only) {
+            match self.seen_writable {
+                true => self.evidence.revalidated(sent, timeout_ms),
+                false => self.evidence = Evidence::created(sent, timeout_ms),
+            }
+        }
         self.keepalive.attached(now, timeout_ms, read_only);
         self.rotation.attached(now);
         let unanswered = "it has taken the session, and not answered the credentials";

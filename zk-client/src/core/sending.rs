@@ -91,6 +91,7 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         let (requests, out) = (&mut self.requests, &mut self.out);
         requests.send(now, submission, instead, slot, out);
+        requests.stamp_last(self.evidence.stamp(now));
         self.keepalive.sent(now);
     }
 

@@ -20,6 +20,8 @@ use crate::hosts::Host;
 #[derive(Debug)]
 pub(crate) enum Control {
     Unwatch(Watcher),
+    /// The first `QuorumHeartbeat` was created.
+    Holding,
     /// The servers from now on.
     Hosts(Arc<[Host]>),
     /// Dropped once the client is over.

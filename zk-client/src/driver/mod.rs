@@ -187,7 +187,7 @@ impl Driver {
     /// Takes everything that is ready; pending if nothing more can be.
     fn poll_turn(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
         self.requests.take_turn();
-        let mut worked = false;
+        let mut worked = self.update_holding();
         if timer.as_mut().poll(cx).is_ready() {
             self.handle(Input::Tick);
             worked = true;
@@ -235,6 +235,16 @@ impl Driver {
         timer.poll(cx).is_pending()
     }
 
+    /// Starts or stops the core's quorum heartbeat. Returns true if that was a change.
+    fn update_holding(&mut self) -> bool {
+        let holding = self.publisher.trust.is_holding();
+        let changed = holding != self.core.is_holding();
+        if changed {
+            self.handle(Input::Holding(holding));
+        }
+        changed
+    }
+
     fn poll_control(&mut self, cx: &mut Context<'_>) -> bool {
         let mut worked = false;
         while let Poll::Ready(Some(control)) = self.control.poll_recv(cx) {
@@ -244,6 +254,7 @@ impl Driver {
                     self.publisher.sinks.remove(watcher.id);
                     self.handle(Input::Unwatch(watcher));
                 }
+                Control::Holding => drop(self.update_holding()),
                 Control::Hosts(hosts) => {
                     let now = self.now();
                     // What the clock asks for now names hosts by their numbers in the old list.

@@ -17,7 +17,8 @@ pub use auth::{AuthPacket, ClientInfo, SaslRequest, SaslResponse, Secret, WhoAmI
 pub use connect::{ConnectRequest, ConnectResponse, Password};
 pub use header::{ReplyHeader, RequestHeader};
 pub use multi::{
-    MultiHeader, MultiOp, MultiRequest, MultiResponse, MultiResult, put_multi_end, put_multi_op,
+    MultiHeader, MultiOp, MultiRequest, MultiResponse, MultiResult, QUORUM_HEARTBEAT,
+    put_multi_end, put_multi_op,
 };
 pub use ops::{
     AclResponse, CheckVersionRequest, Children2Response, ChildrenResponse, CreateRequest,

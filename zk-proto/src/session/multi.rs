@@ -33,6 +33,11 @@ impl MultiHeader {
     };
 }
 
+/// The body of the multi that `zk-client` commits to confirm its session with a quorum. It checks
+/// `/zookeeper/config`, which is world-readable by default, against any version.
+pub const QUORUM_HEARTBEAT: &[u8] =
+    b"\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x11/zookeeper/config\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
+
 /// One operation of a multi or multiRead request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

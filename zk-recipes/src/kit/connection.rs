@@ -72,15 +72,16 @@ impl Connection {
         ConnectionState::from(self.client.state())
     }
 
-    /// Whether the connection has been silent for too long, though nobody has noticed yet.
+    /// Returns whether the connection has been silent for too long, or the safety deadline has
+    /// passed.
     pub(crate) fn in_doubt(&self) -> bool {
-        self.client.trusted_for().is_zero()
+        self.reliance().0.is_zero()
     }
 
-    /// For how long the session is out of doubt, and for how long nobody else can have what hangs on it, if nothing more is
-    /// heard.
+    /// Returns the time until the session is in doubt, and the time until its safety deadline.
     pub(crate) fn reliance(&self) -> (Duration, Duration) {
-        (self.client.trusted_for(), self.client.safe_for())
+        let safe_for = self.client.safe_for();
+        (self.client.trusted_for().min(safe_for), safe_for)
     }
 
     /// Runs a request about something that hangs on this session. Where the session is over first, nobody may answer any more:
@@ -214,6 +215,8 @@ impl Connection {
     ///
     /// Safe.
     pub(crate) async fn relies_on(&mut self, session: SessionId) -> Result<bool, ConnectionState> {
+        // If the session ends instead, the state shows that.
+        self.client.wait_until_safe(session).await;
         match self.now() {
             ConnectionState::Connected(now) if now == session => Ok(!self.in_doubt()),
             ConnectionState::Suspended(now) if now == session => {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch};
+use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, SessionId, Stat, ZPath, ZPathBuf, Zxid};
 
 use super::connection::{Connection, ConnectionState};
@@ -73,6 +73,7 @@ impl Hold {
             told: Arc::clone(&told),
             connection: connection.clone(),
             watch: read.watch,
+            _heartbeat: client.quorum_heartbeat(),
         };
         tokio::spawn(keeper.run());
         let watcher = HoldWatcher {
@@ -127,6 +128,8 @@ impl Hold {
             let read = told.client.get_data(self.path()).send();
             match connection.during(session, read).await {
                 Ok(Ok(node)) if is_same(&told.stat, &node.stat) => {
+                    // A server that is partitioned from its quorum still shows the node.
+                    told.client.wait_until_safe(session).await;
                     if connection.stood(session) {
                         return Ok(told.learn(Input::Seen));
                     }
@@ -232,6 +235,8 @@ struct Keeper {
     told: Arc<Told>,
     connection: Connection,
     watch: Option<OneshotWatch>,
+    /// Here, so that it stops when the hold is lost even if its guard is kept.
+    _heartbeat: QuorumHeartbeat,
 }
 
 /// A read of the own node under way, with a new watch where the old one is used up.

@@ -22,8 +22,8 @@ use zk_proto::{OpCode, SessionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Every operation that the user of a client calls. What a client sends by itself is not included: pings, and credentials
-    /// and watches after it has connected again.
+    /// Every operation that the application calls. Excludes what a client sends by itself: pings,
+    /// quorum heartbeats, and the credentials and watches that it restores after a reconnect.
     Any,
     /// Creating a node, of every mode.
     Create,

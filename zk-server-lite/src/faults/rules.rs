@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode as _, Reader};
-use zk_proto::session::{ConnectRequest, Request, RequestHeader};
-use zk_proto::{ErrorCode, SessionId, Xid};
+use zk_proto::session::{ConnectRequest, QUORUM_HEARTBEAT, Request, RequestHeader};
+use zk_proto::{ErrorCode, OpCode, SessionId, Xid};
 
 use super::AfterSwallow;
 use super::requests::Requests;
@@ -160,6 +160,9 @@ impl<F: Clone> Rules<F> {
         let Ok(header) = RequestHeader::decode(&mut reader) else {
             return;
         };
+        if header.op == OpCode::MULTI && frame[reader.position()..] == *QUORUM_HEARTBEAT {
+            return;
+        }
         let mut request = None;
         let covering = self.rules.iter().filter(|rule| {
             let (Effect::Swallow(requests, _) | Effect::Delay(requests, _)) = &rule.effect else {

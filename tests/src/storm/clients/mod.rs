@@ -15,8 +15,7 @@ pub mod roaming;
 pub mod sequence;
 pub mod watching;
 
-/// How long servers keep a session. Members that stand still or are cut off can be so for longer. It is several times the time in which a member
-/// notices that it is cut off from its leader: until then it lets its clients believe that their sessions are kept.
+/// The session timeout. Pauses and partitions can last longer.
 const SESSION: Duration = Duration::from_secs(8);
 /// Between two requests of a client, so that the nodes that there are at the end can be compared in a short time.
 const PACE: Duration = Duration::from_millis(10);

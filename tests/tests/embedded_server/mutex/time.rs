@@ -45,11 +45,18 @@ fn assert_about(time: Duration, expected: Duration) {
 async fn work_ends_at_the_moment_that_it_chose() {
     let server = Simulated::start(TICK);
     let (wire, client, guard) = holder(&server).await;
-    tokio::time::sleep(Duration::from_millis(1_234)).await;
+    let age = Duration::from_millis(1_234);
+    tokio::time::sleep(age).await;
     client.exists("/").await.unwrap();
     wire.silence(true);
-    let (doubt, safe) = (client.trusted_for(), client.safe_for());
-    assert_eq!((doubt, safe), (TIMEOUT * 2 / 3, TIMEOUT));
+    // The read does not extend the deadline.
+    let safe = client.safe_for();
+    assert_eq!(
+        (client.trusted_for(), safe),
+        (TIMEOUT * 2 / 3, TIMEOUT - age)
+    );
+    // The heartbeat is sent with half the timeout left, and times out after a sixth.
+    let doubt = safe - TIMEOUT / 3;
     let ((at_doubt, suspended), (at_unsafe, not_safe), (at_loss, lost)) = tokio::join!(
         work_on(&guard, StopWhen::Suspended),
         work_on(&guard, StopWhen::Unsafe),
@@ -141,13 +148,12 @@ async fn a_doubt_over_a_slow_connection_ends_with_an_answer() {
     let server = Simulated::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let mut latency = Duration::ZERO;
-    while guard.is_held() {
-        assert!(latency < TIMEOUT);
+    while latency < TIMEOUT / 5 {
         latency += TIMEOUT / 20;
         wire.latency(latency);
-        tokio::time::sleep(TIMEOUT / 5).await;
+        tokio::time::sleep(TIMEOUT * 2).await;
     }
-    assert!(client.state().is_connected());
+    assert!(client.state().is_connected() && !guard.is_held());
     let mut changes = client.state_changes();
     changes.next().await.unwrap();
     // Nor is anybody told that it is his turn by an answer so old.
@@ -162,9 +168,9 @@ async fn a_doubt_over_a_slow_connection_ends_with_an_answer() {
     let asked = Instant::now();
     soon(guard.settled()).await.unwrap();
     assert!(guard.is_held());
-    // What is under way takes the time that it took before.
+    // Requests in flight keep their latency, and new evidence takes a ping interval to mature.
     let took = asked.elapsed();
-    assert!(took <= latency * 2 + GRAIN, "{took:?}");
+    assert!(took <= latency * 2 + TIMEOUT / 3, "{took:?}");
     assert!(soon(acquiring).await.unwrap());
     let mut changed = std::pin::pin!(changes.next());
     assert!(is_pending(changed.as_mut()).await, "nothing but the answer");

@@ -149,8 +149,11 @@ fn unsafe_from(script: &Script) -> Option<u64> {
 }
 
 #[test]
-fn fs_k3_a_session_stays_safe_for_a_timeout_without_a_connection() {
-    let mut script = Script::live(config(1));
+fn fs_k3_without_heartbeats_the_deadline_follows_the_last_answered_request() {
+    let mut script = Script::live(Config {
+        quorum_heartbeat: false,
+        ..config(1)
+    });
     script.now = 1_000;
     let caller = script.submit(OpCode::EXISTS, "/a", None);
     script.now = 1_200;
@@ -200,6 +203,7 @@ fn fs_c7_a_shorter_timeout_after_a_reconnection_makes_the_session_unsafe_earlier
 fn fs_k3_what_a_read_only_server_answers_keeps_no_session() {
     let read_only = || Config {
         allow_read_only: true,
+        quorum_heartbeat: false,
         ..config(1)
     };
     let mut script = Script::live(read_only());

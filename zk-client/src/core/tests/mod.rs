@@ -9,6 +9,7 @@ mod hostile;
 mod lengths;
 mod moving;
 mod patience;
+mod quorum;
 mod requests;
 mod watches;
 mod watches_again;
@@ -52,6 +53,7 @@ fn config(hosts: usize) -> Config {
         hosts: (1..=hosts).map(|number| format!("host-{number}")).collect(),
         timeout_ms: i32::try_from(T).unwrap(),
         allow_read_only: false,
+        quorum_heartbeat: true,
         renew: true,
         credentials: Vec::new(),
         max_request: 0xf_ffff,

@@ -1,0 +1,114 @@
+//! Lock holders during partitions and elections, on any kind of ensemble.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use testkit::apache::Distribution;
+use testkit::wait::{PATIENCE, eventually, soon};
+use tokio::task::{JoinHandle, JoinSet};
+use zk_client::Client;
+use zk_recipes::{Error, InterProcessMutex};
+
+use crate::mixed::{Kind, Mixed};
+
+async fn connect(hosts: String, timeout: Duration) -> Client {
+    let builder = Client::builder(hosts).expect("valid hosts");
+    let client = builder.session_timeout(timeout).connect().await;
+    client.expect("a session")
+}
+
+/// Acquires a lock and works under it forever. The work holds a clone of the returned `Arc`.
+async fn hold(client: &Client, path: &str) -> (Arc<()>, JoinHandle<Result<(), Error>>) {
+    let mutex = InterProcessMutex::new(client, path).expect("a valid path");
+    let guard = soon(mutex.acquire()).await.expect("the lock");
+    let running = Arc::new(());
+    let token = Arc::clone(&running);
+    let work = async move {
+        let _token = token;
+        std::future::pending().await
+    };
+    (running, tokio::spawn(async move { guard.run(work).await }))
+}
+
+/// Silently partitions a follower, the observer and the leader in turn, each with lock holders
+/// whose session timeouts start at the minimum of two ticks.
+///
+/// # Panics
+/// If another client acquires a lock while its holder still works.
+pub async fn isolated_holders_stop_in_time(
+    apache: Option<&Distribution>,
+    kind: Kind,
+    tick_ms: u32,
+) {
+    let (init, sync) = (20_000 / tick_ms, 4_000 / tick_ms);
+    let settings = format!("tickTime={tick_ms}\ninitLimit={init}\nsyncLimit={sync}\n");
+    let mut ensemble = Mixed::prepare(&settings, apache, 3, 1);
+    ensemble.route_through_proxies().await;
+    for member in 0..4 {
+        ensemble.run(member, kind).await;
+    }
+    let tick = Duration::from_millis(tick_ms.into());
+    for role in ["follower", "observer", "leader"] {
+        let leader = ensemble.until_all_serve().await;
+        let isolated = match role {
+            "follower" => (leader + 1) % 3,
+            "observer" => 3,
+            _ => leader,
+        };
+        let (mut holders, mut contenders) = (Vec::new(), JoinSet::new());
+        for ticks in [2, 3, 5] {
+            let path = format!("/{role}-{ticks}");
+            let holder = connect(ensemble.addr(isolated), tick * ticks).await;
+            let (running, _work) = hold(&holder, &path).await;
+            holders.push(holder);
+            let next = connect(ensemble.addr((leader + 2) % 3), tick * 20).await;
+            contenders.spawn(async move {
+                let mutex = InterProcessMutex::new(&next, &path).expect("a valid path");
+                let _guard = mutex.acquire().await.expect("the lock");
+                assert_eq!(Arc::strong_count(&running), 1, "{path} has two holders");
+            });
+        }
+        outlive_first_deadline(&holders[1]).await;
+        ensemble.isolate(Some(isolated));
+        soon(contenders.join_all()).await;
+        ensemble.isolate(None);
+    }
+}
+
+/// Holds a lock through a rolling restart, and then kills the quorum.
+///
+/// # Panics
+/// If the restart stops the work, or the lost quorum does not.
+pub async fn work_survives_restarts_but_not_a_lost_quorum(
+    apache: Option<&Distribution>,
+    kind: Kind,
+) {
+    let mut ensemble = Mixed::start(apache, &[kind; 3], 0).await;
+    let client = connect(ensemble.addrs(), Duration::from_secs(20)).await;
+    let (_running, work) = hold(&client, "/lock").await;
+    outlive_first_deadline(&client).await;
+    for member in 0..3 {
+        ensemble.kill(member).await;
+        ensemble.until_all_serve().await;
+        ensemble.run(member, kind).await;
+        ensemble.until_all_serve().await;
+    }
+    assert!(!work.is_finished(), "a rolling restart stopped the work");
+
+    ensemble.kill(0).await;
+    ensemble.kill(1).await;
+    let stopped = soon(work).await.expect("the task does not panic");
+    assert!(stopped.is_err_and(|error| error.is_in_doubt()));
+}
+
+/// Waits until the safety deadline rests on heartbeats rather than on the session's creation.
+async fn outlive_first_deadline(client: &Client) {
+    let first = Instant::now() + client.safe_for();
+    // Far more than the time between reading the two clocks, and less than any extension.
+    let margin = client.session_timeout() / 8;
+    eventually("the deadline moves or passes", PATIENCE, async || {
+        let (now, left) = (Instant::now(), client.safe_for());
+        (left.is_zero() || now + left > first + margin).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,138 @@
+//! The safety deadline of locks rests on a quorum, not on the server that replies.
+
+use std::time::Duration;
+
+use testkit::proxy::HEARTBEAT;
+use testkit::wait::soon;
+use tests::backend::Connect as _;
+use tests::mixed::Kind::Ours;
+use tests::partitions;
+use tests::simulated::Simulated;
+use tokio::time::sleep;
+use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+fn heartbeats(proxy: &testkit::proxy::Proxy) -> usize {
+    let requests = proxy.requests().into_iter();
+    requests.filter(|op| *op == HEARTBEAT).count()
+}
+
+#[tokio::test]
+async fn holders_stop_in_time_when_partitioned_with_their_server() {
+    partitions::isolated_holders_stop_in_time(None, Ours, 200).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
+async fn holders_stop_in_time_with_a_long_tick() {
+    partitions::isolated_holders_stop_in_time(None, Ours, 1000).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
+async fn work_survives_a_rolling_restart_but_not_a_lost_quorum() {
+    partitions::work_survives_restarts_but_not_a_lost_quorum(None, Ours).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_holds_need_a_heartbeat_only_after_the_session_was_idle() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(TIMEOUT).await;
+    // Otherwise the container is reaped, and creating it again would confirm the session.
+    client.create("/lock", "").await.unwrap();
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    for _ in 0..100 {
+        mutex.acquire().await.unwrap().release().await.unwrap();
+        sleep(TIMEOUT / 20).await;
+    }
+    sleep(TIMEOUT * 3).await;
+    assert_eq!((heartbeats(&proxy), client.safe_for()), (0, Duration::ZERO));
+
+    let guard = mutex.acquire().await.unwrap();
+    assert!(guard.is_held() && guard.safe_for() > TIMEOUT / 3);
+    assert_eq!(heartbeats(&proxy), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn holds_share_one_heartbeat_that_stops_with_the_last() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(TIMEOUT).await;
+    let semaphore = InterProcessSemaphoreV2::new(&client, "/leases", 20).unwrap();
+    let leases = semaphore.acquire_many(20).await.unwrap();
+    leases.run(sleep(TIMEOUT * 10)).await.unwrap();
+    let sent = heartbeats(&proxy);
+    assert!((60..=130).contains(&sent), "{sent}");
+
+    leases.release().await.unwrap();
+    sleep(TIMEOUT * 10).await;
+    assert_eq!(heartbeats(&proxy), sent);
+}
+
+/// Each is granted on a session whose evidence has run out while it waited.
+#[tokio::test(start_paused = true)]
+async fn leadership_and_deliveries_are_safe_after_a_long_wait() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let other = server.proxy().client(TIMEOUT).await;
+    let client = server.proxy().client(TIMEOUT).await;
+
+    let mut consumer = DistributedQueue::new(&client, "/jobs").unwrap().consume();
+    let put = async {
+        sleep(TIMEOUT * 3).await;
+        let jobs = DistributedQueue::new(&other, "/jobs").unwrap();
+        jobs.put("job").await.unwrap();
+    };
+    let (delivery, ()) = tokio::join!(consumer.next(), put);
+    let delivery = delivery.unwrap().unwrap();
+    delivery.run(sleep(TIMEOUT * 3)).await.unwrap();
+    delivery.ack().await.unwrap();
+
+    let first = LeaderLatch::builder(&other, "/leader").start().unwrap();
+    let _term = first.leadership().await.unwrap();
+    let second = LeaderLatch::builder(&client, "/leader").start().unwrap();
+    let resign = async {
+        sleep(TIMEOUT * 3).await;
+        other.close().await.unwrap();
+    };
+    let (term, ()) = tokio::join!(second.leadership(), resign);
+    term.unwrap().run(sleep(TIMEOUT * 3)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_stops_work_only_if_it_outlasts_the_deadline() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(TIMEOUT).await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let guard = soon(mutex.acquire()).await.unwrap();
+    let outage = async |length| {
+        proxy.silence(true);
+        sleep(length).await;
+        proxy.silence(false);
+        sleep(TIMEOUT * 2).await;
+    };
+    // At every phase of the heartbeat.
+    for phase in 0..20 {
+        guard.run(sleep(TIMEOUT / 60 * phase)).await.unwrap();
+        guard.run(outage(TIMEOUT / 3)).await.unwrap();
+    }
+    assert!(guard.run(outage(TIMEOUT)).await.unwrap_err().is_in_doubt());
+}
+
+/// Without failover, the client would notice the dead connection only as the deadline passes.
+#[tokio::test(start_paused = true)]
+async fn work_survives_a_connection_that_dies_silently() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    proxy.latency(TIMEOUT / 100);
+    let client = proxy.client(TIMEOUT).await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let guard = mutex.acquire().await.unwrap();
+    for phase in 0..20 {
+        proxy.strand();
+        let length = TIMEOUT * 2 + TIMEOUT / 60 * phase;
+        guard.run(sleep(length)).await.unwrap();
+    }
+}

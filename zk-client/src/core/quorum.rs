@@ -1,0 +1,314 @@
+//! The safety deadline: until when the *ensemble* cannot expire the session.
+//!
+//! A reply only proves that one server saw the session. Sessions expire on the leader, and a
+//! follower reports activity only in its replies to the leader's pings, every `tickTime / 2`.
+//! Forwarded requests do not count. So a request R extends the deadline to its send time plus the
+//! session timeout only after two more steps on the same connection:
+//!
+//! 1. A write that was sent at least one ping interval after R's reply commits. The leader queued a
+//!    ping before that commit, and the follower handles both in order, so it has reported R.
+//! 2. A write that was sent after that reply commits. It followed the report to the leader, which
+//!    therefore renewed the session, and had a quorum. Any later leader starts the timeout anew.
+//!
+//! Step 1 alone is not enough: a stalled quorum connection can deliver the ping and the commit
+//! together, and then lose the report.
+//!
+//! A handshake reaches the leader directly, so it needs only step 2. A new session needs neither,
+//! because creating it is a commit.
+//!
+//! The client cannot query `tickTime`. It assumes at most half the session timeout, which servers
+//! enforce unless `minSessionTimeout` is lowered.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use zk_proto::jute::{Decode, Encode, Reader};
+use zk_proto::session::{MultiHeader, QUORUM_HEARTBEAT};
+use zk_proto::{ErrorCode, OpCode};
+
+use super::event::{ReplyTo, Time};
+use super::inflight::Purpose;
+use super::{Phase, SessionCore};
+
+/// The deadlines that a write advances if it commits. Taken when the write is sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stamp {
+    reports: Time,
+    confirms: Time,
+}
+
+/// A reply that is younger than the leader's ping interval.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    matures: Time,
+    deadline: Time,
+}
+
+/// Candidate deadlines at each step of the argument above. `Time(0)` stands for none.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    /// The shortest timeout negotiated for this session. A new leader uses the original one.
+    timeout_ms: u64,
+    samples: VecDeque<Sample>,
+    /// Ready for step 1.
+    mature: Time,
+    /// Ready for step 2.
+    reported: Time,
+    confirmed: Time,
+    /// When the heartbeat in flight was sent.
+    heartbeat_sent: Option<Time>,
+    /// Delays the heartbeat after one that was rejected.
+    retry_at: Time,
+}
+
+impl Evidence {
+    /// Starts a session whose connect request was sent at `sent`.
+    pub(super) fn created(sent: Time, timeout_ms: u64) -> Self {
+        Self {
+            timeout_ms,
+            confirmed: sent.plus(timeout_ms),
+            ..Self::default()
+        }
+    }
+
+    /// Records a reconnect whose connect request was sent at `sent`.
+    pub(super) fn revalidated(&mut self, sent: Time, timeout_ms: u64) {
+        self.timeout_ms = self.timeout_ms.min(timeout_ms);
+        self.reported = sent.plus(self.timeout_ms);
+        // A shorter timeout takes effect at once.
+        self.confirmed = self.confirmed.min(self.reported);
+    }
+
+    /// Drops what the next connection's commits cannot confirm.
+    pub(super) fn connection_lost(&mut self) {
+        *self = Self {
+            timeout_ms: self.timeout_ms,
+            confirmed: self.confirmed,
+            ..Self::default()
+        };
+    }
+
+    /// Returns the safety deadline.
+    pub(super) fn deadline(&self) -> Time {
+        self.confirmed
+    }
+
+    /// Records a reply to a request that was sent at `sent` and renewed the session on its server.
+    pub(super) fn replied(&mut self, now: Time, sent: Time) {
+        // The longest ping interval, plus a margin for the leader's scheduling.
+        let margin = self.timeout_ms.div_ceil(32);
+        let matures = now.plus(self.timeout_ms / 4 + margin);
+        let last = self.samples.back();
+        if last.is_none_or(|last| last.matures.plus(margin) <= matures) {
+            self.advance(now);
+            let deadline = sent.plus(self.timeout_ms);
+            self.samples.push_back(Sample { matures, deadline });
+        }
+    }
+
+    fn advance(&mut self, now: Time) {
+        while let Some(sample) = self.samples.front().filter(|next| next.matures <= now) {
+            self.mature = self.mature.max(sample.deadline);
+            self.samples.pop_front();
+        }
+    }
+
+    /// Returns the stamp for a request that is sent now.
+    pub(super) fn stamp(&mut self, now: Time) -> Stamp {
+        self.advance(now);
+        Stamp {
+            reports: self.mature,
+            confirms: self.reported,
+        }
+    }
+
+    /// Records that the write with this stamp has committed.
+    pub(super) fn committed(&mut self, stamp: Stamp) {
+        self.reported = self.reported.max(stamp.reports);
+        self.confirmed = self.confirmed.max(stamp.confirms);
+    }
+
+    /// Returns when the next heartbeat is due: once half the timeout is left, and it would help.
+    pub(super) fn heartbeat_at(&self) -> Option<Time> {
+        if self.heartbeat_sent.is_some() {
+            return None;
+        }
+        let half_left = Time(self.confirmed.0.saturating_sub(self.timeout_ms / 2));
+        let can_advance = self.mature.max(self.reported) > self.confirmed;
+        let useful_from = match self.samples.front() {
+            Some(sample) if !can_advance => sample.matures,
+            _ => Time(0),
+        };
+        Some(half_left.max(useful_from).max(self.retry_at))
+    }
+
+    /// Returns when to give up on a server that is silent after a heartbeat. The usual read timeout
+    /// would leave no time to reach another server before the deadline.
+    pub(super) fn failover_at(&self, last_heard: Time) -> Option<Time> {
+        let silent_since = self.heartbeat_sent?.max(last_heard);
+        Some(silent_since.plus(self.timeout_ms.div_ceil(6))).filter(|at| *at < self.confirmed)
+    }
+}
+
+/// Returns whether a reply shows that the leader accepted the session, and a quorum logged that.
+pub(super) fn proves_commit(op: OpCode, err: ErrorCode, body: &Bytes) -> bool {
+    match op {
+        _ if err != ErrorCode::OK => false,
+        // A failed multi is logged too. These errors come after the session check.
+        OpCode::MULTI => {
+            MultiHeader::decode(&mut Reader::new(body, "MultiHeader")).is_ok_and(|first| {
+                let accepted = [ErrorCode::OK, ErrorCode::NO_NODE, ErrorCode::NO_AUTH];
+                !first.done && accepted.contains(&first.err)
+            })
+        }
+        OpCode::CREATE
+        | OpCode::CREATE2
+        | OpCode::CREATE_CONTAINER
+        | OpCode::CREATE_TTL
+        | OpCode::DELETE
+        | OpCode::SET_DATA
+        | OpCode::SET_ACL => true,
+        _ => false,
+    }
+}
+
+struct Heartbeat;
+
+impl Encode for Heartbeat {
+    fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(QUORUM_HEARTBEAT);
+    }
+}
+
+impl<S: ReplyTo> SessionCore<S> {
+    /// Returns whether the connection is to a server that claims to have a leader.
+    pub(super) fn is_writable(&self) -> bool {
+        matches!(self.phase, Phase::Live { probing: None, .. })
+    }
+
+    pub(crate) fn is_holding(&self) -> bool {
+        self.holding
+    }
+
+    fn wants_heartbeats(&self) -> bool {
+        self.holding && self.config.quorum_heartbeat && self.is_writable() && self.closing.is_none()
+    }
+
+    /// Returns when the next heartbeat is due, if one is wanted.
+    pub(super) fn heartbeat_at(&self) -> Option<Time> {
+        let wanted = self.wants_heartbeats() && !self.requests.is_held_back();
+        wanted.then(|| self.evidence.heartbeat_at()).flatten()
+    }
+
+    /// Returns when an unanswered heartbeat ends the connection.
+    pub(super) fn failover_at(&self) -> Option<Time> {
+        let at = self.evidence.failover_at(self.keepalive.last_heard());
+        at.filter(|_| self.wants_heartbeats())
+    }
+
+    /// Sends a heartbeat if one is due.
+    pub(super) fn send_heartbeat(&mut self, now: Time) {
+        if self.heartbeat_at().is_none_or(|at| now < at) {
+            return;
+        }
+        let (requests, out) = (&mut self.requests, &mut self.out);
+        requests.send_own(now, OpCode::MULTI, &Heartbeat, Purpose::Heartbeat, out);
+        self.requests.stamp_last(self.evidence.stamp(now));
+        self.evidence.heartbeat_sent = Some(now);
+        self.keepalive.sent(now);
+    }
+
+    /// Handles the reply to a heartbeat.
+    pub(super) fn heartbeat_replied(&mut self, now: Time, err: ErrorCode, committed: bool) {
+        self.evidence.heartbeat_sent = None;
+        if !committed {
+            let session_id = self.session_id();
+            tracing::warn!(%session_id, %err, "quorum heartbeat rejected; the safety deadline was not extended");
+            self.evidence.retry_at = now.plus(self.evidence.timeout_ms.div_ceil(16));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: u64 = 320;
+
+    enum Packet {
+        Ping,
+        /// The reply to a ping, if it reports the session.
+        Report,
+        Request(Time, Stamp),
+        Commit(Time, Stamp),
+    }
+
+    /// Runs a client on a follower whose quorum connection stalls at random in either direction.
+    /// Returns whether step 1 alone would ever have been unsafe.
+    fn run_model(seed: u64, tick: u64) -> bool {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut evidence = Evidence::created(Time(0), TIMEOUT);
+        // The leader's view, without the rounding to ticks that would hide a small error.
+        let mut expiry = Time(TIMEOUT);
+        let (mut to_leader, mut to_follower) = (VecDeque::new(), VecDeque::new());
+        let (mut stalled_until, mut touched, mut step_1_unsafe) = ([0; 2], false, false);
+        for now in (1..10 * TIMEOUT).map(Time) {
+            for until in &mut stalled_until {
+                if rng.u64(..TIMEOUT) == 0 {
+                    *until = now.0 + rng.u64(..TIMEOUT / 2);
+                }
+            }
+            if now.0 % (tick / 2) == 0 {
+                to_follower.push_back(Packet::Ping);
+            }
+            if rng.u64(..TIMEOUT / 4) == 0 {
+                touched = true;
+                evidence.replied(now, now);
+            }
+            if evidence.heartbeat_at().is_some_and(|at| at <= now) || rng.u64(..TIMEOUT) == 0 {
+                touched = true;
+                evidence.heartbeat_sent = Some(now);
+                to_leader.push_back(Packet::Request(now, evidence.stamp(now)));
+            }
+            match to_leader.pop_front() {
+                Some(packet) if now.0 < stalled_until[0] => to_leader.push_front(packet),
+                Some(_) if now >= expiry => break,
+                Some(Packet::Report) => expiry = now.plus(TIMEOUT),
+                Some(Packet::Request(sent, stamp)) => {
+                    to_follower.push_back(Packet::Commit(sent, stamp))
+                }
+                _ => {}
+            }
+            match to_follower.pop_front() {
+                Some(packet) if now.0 < stalled_until[1] => to_follower.push_front(packet),
+                Some(Packet::Ping) if std::mem::take(&mut touched) => {
+                    to_leader.push_back(Packet::Report)
+                }
+                Some(Packet::Commit(sent, stamp)) => {
+                    evidence.heartbeat_sent = None;
+                    evidence.replied(now, sent);
+                    evidence.committed(stamp);
+                }
+                _ => {}
+            }
+            // A partition may begin at any moment, and freeze the leader's view.
+            assert!(
+                evidence.deadline() <= expiry,
+                "seed {seed}, tick {tick}, {now:?}"
+            );
+            step_1_unsafe |= evidence.reported > expiry;
+        }
+        step_1_unsafe
+    }
+
+    #[test]
+    fn deadline_never_passes_the_leaders_expiry() {
+        for tick in [TIMEOUT / 20, TIMEOUT / 5, TIMEOUT / 2] {
+            let counterexamples = (0..200).filter(|seed| run_model(*seed, tick)).count();
+            assert!(
+                counterexamples > 0,
+                "tick {tick}: the model never needed step 2"
+            );
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The safety deadline and quorum heartbeats.
+
+use zk_proto::session::{
+    CheckVersionRequest, MultiHeader, MultiOp, MultiRequest, QUORUM_HEARTBEAT,
+};
+
+use super::*;
+
+fn multi_reply(xid: i32, err: ErrorCode) -> BytesMut {
+    frame(|out| {
+        ReplyHeader {
+            xid: Xid(xid),
+            zxid: Zxid(5),
+            err: ErrorCode::OK,
+        }
+        .encode(out);
+        let (op, done) = (OpCode::CHECK, false);
+        MultiHeader { op, done, err }.encode(out);
+        MultiHeader::END.encode(out);
+    })
+}
+
+impl Script {
+    fn holding(config: Config) -> Self {
+        let mut script = Self::live(config);
+        script.input(Input::Holding(true));
+        script
+    }
+
+    fn safe_ms(&self) -> u64 {
+        self.core
+            .session_unsafe()
+            .unwrap()
+            .0
+            .saturating_sub(self.now)
+    }
+
+    /// Replies to everything for `ms`, and to heartbeats with `result`. Returns the number of
+    /// heartbeats, and the least time that was left until the deadline.
+    fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
+        let (mut heartbeats, mut least) = (0, u64::MAX);
+        for _ in 0..ms / 10 {
+            self.pass(10);
+            least = least.min(self.safe_ms());
+            for request in self.sent() {
+                if request.op == OpCode::MULTI {
+                    heartbeats += 1;
+                    self.receive(&multi_reply(request.xid, result));
+                } else {
+                    self.receive(&reply(request.xid, 5, ErrorCode::OK));
+                }
+            }
+        }
+        (heartbeats, least)
+    }
+}
+
+#[test]
+fn heartbeat_is_a_check_of_any_version() {
+    let multi =
+        MultiRequest::decode(&mut Reader::new(&QUORUM_HEARTBEAT.into(), "Multi")).map(|multi| {
+            let path = "/zookeeper/config".into();
+            multi.ops == [MultiOp::Check(CheckVersionRequest { path, version: -1 })]
+        });
+    assert_eq!(multi, Ok(true));
+}
+
+#[test]
+fn pings_do_not_extend_the_deadline_and_idle_sessions_send_no_heartbeats() {
+    let mut script = Script::live(config(1));
+    assert_eq!(script.safe_ms(), T);
+    assert_eq!(script.serve(2 * T, ErrorCode::OK), (0, 0));
+    assert_eq!(script.states(), []);
+}
+
+#[test]
+fn heartbeats_keep_the_deadline_ahead_while_holding() {
+    // A check that fails after the session check is committed all the same.
+    for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::NO_NODE] {
+        let mut script = Script::holding(config(1));
+        assert_eq!(script.serve(T / 2 - 10, result).0, 0);
+        let (heartbeats, least) = script.serve(10 * T, result);
+        assert!((60..=130).contains(&heartbeats), "{heartbeats}");
+        assert!(least >= T * 38 / 100, "{least}");
+        script.input(Input::Holding(false));
+        assert!(script.serve(2 * T, result).0 <= 1);
+    }
+}
+
+#[test]
+fn application_writes_replace_heartbeats() {
+    let mut script = Script::holding(config(1));
+    for _ in 0..100 {
+        script.submit(OpCode::SET_DATA, "/a", None);
+        let (heartbeats, least) = script.serve(T / 30, ErrorCode::OK);
+        assert!(heartbeats == 0 && least > T / 2, "{heartbeats}, {least}");
+    }
+}
+
+#[test]
+fn rejected_heartbeats_prove_nothing_and_back_off() {
+    for result in [ErrorCode::SESSION_EXPIRED, ErrorCode::SESSION_MOVED] {
+        let mut script = Script::holding(config(1));
+        let (heartbeats, least) = script.serve(2 * T, result);
+        assert!((1..=32).contains(&heartbeats), "{heartbeats}");
+        assert_eq!(least, 0);
+    }
+}
+
+#[test]
+fn handshake_extends_the_deadline_only_after_a_commit() {
+    let mut script = Script::live(config(1));
+    script.serve(2 * T, ErrorCode::OK);
+    script.lose();
+    script.attach(SESSION);
+    assert_eq!(script.safe_ms(), 0, "a deposed leader may have replied");
+    script.input(Input::Holding(true));
+    assert_eq!(script.serve(10, ErrorCode::OK).0, 1);
+    assert_eq!(script.safe_ms(), T - 10);
+}
+
+#[test]
+fn read_only_server_gets_no_heartbeats_and_proves_nothing() {
+    let mut script = Script::holding(Config {
+        allow_read_only: true,
+        ..config(1)
+    });
+    script.lose();
+    script.greet();
+    script.receive(&welcome(SESSION, T, true));
+    assert_eq!(script.serve(2 * T, ErrorCode::OK), (0, 0));
+}
+
+#[test]
+fn unanswered_heartbeat_fails_over_before_the_deadline() {
+    let mut script = Script::holding(config(3));
+    script.serve(2 * T, ErrorCode::OK);
+    while script.states().is_empty() {
+        script.pass(10);
+    }
+    assert_eq!(
+        script.states(),
+        [SessionState::Suspended { session: SESSION }]
+    );
+    assert!(script.safe_ms() > T / 5, "{}", script.safe_ms());
+}
+
+#[test]
+fn opting_out_trusts_replies_and_sends_no_heartbeats() {
+    let mut script = Script::holding(Config {
+        quorum_heartbeat: false,
+        ..config(1)
+    });
+    let (heartbeats, least) = script.serve(3 * T, ErrorCode::OK);
+    assert!(
+        heartbeats == 0 && least >= T * 2 / 3,
+        "{heartbeats}, {least}"
+    );
+}
