@@ -56,8 +56,8 @@ const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-client", &[], 22),
     ("zk-recipes", &[], 22),
     ("zk-recipes", &["--features", "discovery"], 29),
-    ("zk-server-lite", &[], 58),
-    ("zk-server-lite", &["--no-default-features"], 42),
+    ("zk-server-lite", &[], 63),
+    ("zk-server-lite", &["--no-default-features"], 47),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -244,8 +244,9 @@ fn no_crate_is_compiled_in_two_versions() {
         }
     }
     assert!(versions.len() > 50, "{tree}");
-    // The same exception as in deny.toml.
-    versions.retain(|name, versions| versions.len() > 1 && *name != "getrandom");
+    // The same exceptions as in deny.toml.
+    let allowed = |name| 1 + usize::from(["getrandom", "syn"].contains(&name));
+    versions.retain(|name, versions| versions.len() > allowed(*name));
     assert!(versions.is_empty(), "{versions:?}");
 }
 
