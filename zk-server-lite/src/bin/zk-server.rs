@@ -22,8 +22,8 @@ use zk_server_lite::{ZkServer, ZkServerBuilder};
 ///
 /// Takes ZooKeeper's own configuration file and stays in the foreground, as `zkServer.sh start-foreground` does. What Apache
 /// ZooKeeper takes only as a JVM property `zookeeper.X` is taken as the key `X` of the file. Keys of features that this
-/// server does not have (TLS, SASL, the admin server) are warned about. With several server.N lines it is a member of an
-/// ensemble.
+/// server does not have (TLS, SASL, the admin server) are warned about, but one that restricts access prevents the
+/// start. With several server.N lines it is a member of an ensemble.
 ///
 /// SIGTERM and SIGINT end it cleanly. Nothing that was acknowledged is lost by SIGKILL, unless forceSync=no.
 /// RUST_LOG sets the log level (default: info), as in RUST_LOG=zk_server_lite=debug. The log goes to standard error; the

@@ -23,6 +23,19 @@ pub enum ConfigError {
         /// What it should be.
         expected: &'static str,
     },
+    /// A setting that restricts access in a way that this server cannot enforce.
+    #[error(
+        "line {line}: {key} cannot be enforced: this server has no {feature}; keep using Apache \
+         ZooKeeper, or remove the line to run without this protection"
+    )]
+    Unenforceable {
+        /// Counted from 1.
+        line: usize,
+        /// The key.
+        key: String,
+        /// The feature that it needs.
+        feature: &'static str,
+    },
     /// A key that must be there.
     #[error("{0} is not set")]
     Missing(&'static str),
@@ -105,6 +118,11 @@ pub enum ConfigWarning {
         /// What it belongs to.
         feature: &'static str,
     },
+    /// `requireClientAuthScheme`, which many guides recommend and no ZooKeeper server reads.
+    RequireClientAuthScheme {
+        /// Counted from 1.
+        line: usize,
+    },
     /// A key nobody knows.
     Unknown {
         /// Counted from 1.
@@ -163,6 +181,7 @@ impl ConfigWarning {
     pub fn line(&self) -> usize {
         match self {
             Self::NoEffect { line, .. }
+            | Self::RequireClientAuthScheme { line }
             | Self::Unknown { line, .. }
             | Self::SetAgain { line, .. }
             | Self::UnknownWord { line, .. }
@@ -214,6 +233,12 @@ impl std::fmt::Display for ConfigWarning {
                     "line {line}: {key} has no effect: this server has no {feature}"
                 )
             }
+            Self::RequireClientAuthScheme { line } => write!(
+                f,
+                "line {line}: requireClientAuthScheme protects nothing, here or in Apache \
+                 ZooKeeper: anonymous clients are served. The real key is \
+                 sessionRequireClientSASLAuth, which this server cannot enforce"
+            ),
             Self::Unknown { line, key } => write!(f, "line {line}: {key} is not a known key"),
             Self::SetAgain { line, key, again } => {
                 write!(

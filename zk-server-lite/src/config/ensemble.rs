@@ -173,19 +173,9 @@ impl Settings {
             }
             "electionAlg" if property.value.trim() == "3" => {}
             "electionAlg" => return Err(value.refuse("3, the only one since ZooKeeper 3.6")),
-            "sslQuorum" | "portUnification" | "quorum.auth.enableSasl" | "multiAddress.enabled" => {
-                if !value.truth()? {
-                    return Ok(true);
-                }
-                self.refuse(
-                    property,
-                    match key {
-                        "quorum.auth.enableSasl" => "SASL between members",
-                        "multiAddress.enabled" => "several addresses of one member",
-                        _ => "TLS between members",
-                    },
-                );
-            }
+            "portUnification" | "multiAddress.enabled" if !value.truth()? => return Ok(true),
+            "portUnification" => self.refuse(property, "TLS between members"),
+            "multiAddress.enabled" => self.refuse(property, "several addresses of one member"),
             "oraclePath" => self.refuse(property, "an oracle"),
             "observerMasterPort" => self.refuse(property, "an observer master"),
             _ if key.starts_with("group.") => {

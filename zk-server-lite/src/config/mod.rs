@@ -6,6 +6,7 @@ mod ensemble;
 pub(crate) mod literal;
 mod members;
 mod no_effect;
+mod restrictions;
 mod value;
 pub mod zoo_cfg;
 

@@ -33,6 +33,7 @@ const NO_EFFECT: &[(&str, &[&str])] = &[
             "quorum.cnxn.threads.size",
             "sessionRequireClientSASLAuth",
             "allowSaslFailedClients",
+            "java.security.",
             "kerberos.",
             "sasl.",
             "enforce.auth.",
@@ -41,6 +42,7 @@ const NO_EFFECT: &[(&str, &[&str])] = &[
             "letAnySaslUserDoX",
         ],
     ),
+    ("audit log", &["audit."]),
     ("admin server", &["admin."]),
     ("reconfiguration", &["reconfigEnabled"]),
     (
@@ -71,7 +73,6 @@ const NO_EFFECT: &[(&str, &[&str])] = &[
             "maxResponseCacheSize",
             "maxGetChildrenResponseCacheSize",
             "watchManagerName",
-            "audit.",
             "flushDelay",
             "maxWriteQueuePollTime",
             "maxBatchSize",

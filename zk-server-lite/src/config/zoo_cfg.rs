@@ -2,18 +2,18 @@
 //!
 //! A setting that Apache ZooKeeper takes only as the Java property `zookeeper.X` is the key `X` here, with or without
 //! `zookeeper.`. A key of a feature that this server does not have causes a warning. A malformed value prevents the start, and so does the
-//! configuration of an ensemble that needs what members of this kind cannot do.
+//! configuration of an ensemble that needs what members of this kind cannot do, and any setting that restricts
+//! access and cannot be enforced.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use super::ensemble::Settings;
-use super::literal;
 use super::members::{self, Member, is_ensemble, standalone_address};
 use super::no_effect::{ENSEMBLE, NO_SETTING, feature};
 use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
-use super::{ServerConfig, SnapshotCompression};
+use super::{ServerConfig, SnapshotCompression, literal, restrictions};
 use zk_proto::properties::{self, Property};
 
 pub use super::complaint::{ConfigError, ConfigErrors, ConfigWarning, Oddity};
@@ -76,12 +76,9 @@ fn configuration(
     let lines: Vec<_> = text.lines().collect();
     let properties = properties::parse(text).map_err(ConfigError::from)?;
     let mut draft = Draft::default();
-    let mut errors = Vec::new();
+    let mut errors = restrictions::check(&properties);
     for (at, property) in properties.iter().enumerate() {
-        if let Some(key) = BYTE_ORDER_MARKS
-            .iter()
-            .find_map(|mark| property.key.strip_prefix(mark))
-        {
+        if let Some(key) = without_byte_order_mark(&property.key) {
             if !key.is_empty() && !key.starts_with(['#', '!']) {
                 warnings.push(ConfigWarning::ByteOrderMark {
                     line: property.line,
@@ -110,6 +107,12 @@ fn configuration(
             errors.push(error);
         }
     }
+    // A refused line needs no warning that it has no effect.
+    warnings.retain(|warning| {
+        !errors.iter().any(|error| {
+            matches!(error, ConfigError::Unenforceable { line, .. } if *line == warning.line())
+        })
+    });
     let config = draft.finish(&mut errors, warnings);
     match ConfigErrors::of(errors) {
         Some(errors) => Err(errors),
@@ -118,8 +121,14 @@ fn configuration(
 }
 
 /// A key without the prefix of JVM properties.
-fn plain(key: &str) -> &str {
+pub(super) fn plain(key: &str) -> &str {
     key.strip_prefix(PREFIX).unwrap_or(key)
+}
+
+/// Returns the rest of a key that starts with a byte order mark.
+pub(super) fn without_byte_order_mark(key: &str) -> Option<&str> {
+    let mut marks = BYTE_ORDER_MARKS.iter();
+    marks.find_map(|mark| key.strip_prefix(mark))
 }
 
 /// Apache ZooKeeper's prefix for JVM properties.
@@ -134,6 +143,7 @@ struct Draft {
     config: ServerConfig,
     port: Option<u16>,
     address: Option<IpAddr>,
+    secure_port_line: Option<usize>,
     members: Vec<Member>,
     standalone_enabled: bool,
     /// What counts only for a member of an ensemble.
@@ -146,6 +156,7 @@ impl Default for Draft {
             config: ServerConfig::default(),
             port: None,
             address: None,
+            secure_port_line: None,
             members: Vec::new(),
             standalone_enabled: true,
             settings: Settings::default(),
@@ -162,6 +173,9 @@ impl Draft {
     ) -> Result<(), ConfigError> {
         let value = Value::new(property);
         let config = &mut self.config;
+        if key == "secureClientPort" {
+            self.secure_port_line = Some(property.line);
+        }
         match key {
             "dataDir" => config.data_dir = Some(value.path()?),
             "dataLogDir" => config.data_log_dir = Some(value.path()?),
@@ -220,12 +234,29 @@ impl Draft {
             }
             "extendedTypesEnabled" => config.extended_types = value.truth()?,
             "enforceQuota" => config.enforce_quota = value.truth()?,
-            "skipACL" => config.skip_acl = value.truth()?,
+            // Apache ZooKeeper checks ACLs unless this is exactly "yes". Reading "true" as "yes"
+            // would disable the checks of a server that this one replaces.
+            "skipACL" => {
+                config.skip_acl = value.truth()?;
+                if config.skip_acl && property.value.trim() != "yes" {
+                    return Err(value.refuse("yes or no"));
+                }
+            }
             "DigestAuthenticationProvider.superDigest" => {
                 config.super_digest =
                     Some(property.value.trim().to_owned()).filter(|digest| !digest.is_empty());
             }
-            "DigestAuthenticationProvider.enabled" => config.digest_auth = value.truth()?,
+            // Apache ZooKeeper reads "yes" as false here.
+            "DigestAuthenticationProvider.enabled" => {
+                config.digest_auth = value.truth()?;
+                if config.digest_auth && !property.value.trim().eq_ignore_ascii_case("true") {
+                    return Err(value.refuse("true or false"));
+                }
+            }
+            "requireClientAuthScheme" => {
+                let line = property.line;
+                warnings.push(ConfigWarning::RequireClientAuthScheme { line });
+            }
             "globalOutstandingLimit" => config.global_outstanding_limit = value.count()?,
             "zkServerLite.maxUnsentBytes" => {
                 config.max_unsent = value.number("bytes, at least 1")?;
@@ -274,11 +305,21 @@ impl Draft {
         };
         let text = std::fs::read_to_string(&file).map_err(|error| unusable(error.to_string()))?;
         let properties = properties::parse(&text).map_err(|error| unusable(error.to_string()))?;
+        if let Some(error) = restrictions::check(&properties).first() {
+            return Err(unusable(error.to_string()));
+        }
         for property in &properties {
             let taken = match property.key.strip_prefix("server.") {
                 Some(id) => Member::read(property, id)
                     .and_then(|member| members::add(&mut self.members, member)),
-                None => self.settings.take(property, &property.key).map(drop),
+                None if property.key == "version" => Ok(()),
+                None => match self.settings.take(property, &property.key) {
+                    Ok(false) => Err(ConfigError::Contradiction(format!(
+                        "line {}: {} has no effect in this file; move it to zoo.cfg",
+                        property.line, property.key
+                    ))),
+                    taken => taken.map(drop),
+                },
             };
             taken.map_err(|error| unusable(error.to_string()))?;
         }
@@ -357,7 +398,15 @@ impl Draft {
             || self.address.is_some()
             || errors.iter().any(ConfigError::is_about_members);
         if config.client_address.is_none() && !told {
-            errors.push(ConfigError::Missing("clientPort"));
+            errors.push(match self.secure_port_line {
+                // As the only port, it admits TLS clients only.
+                Some(line) => ConfigError::Unenforceable {
+                    line,
+                    key: "secureClientPort".to_owned(),
+                    feature: "TLS",
+                },
+                None => ConfigError::Missing("clientPort"),
+            });
         }
         let (least, greatest) = (config.min_timeout_ms(), config.max_timeout_ms());
         let limits = ["tickTime", "minSessionTimeout", "maxSessionTimeout"];

@@ -64,7 +64,7 @@ fn properties_of_the_jvm_are_keys_with_and_without_their_prefix() {
 
 #[test]
 fn what_is_not_there_is_named_and_what_nobody_knows_too() {
-    let (_, warnings) = with("secureClientPort=2281\nssl.keyStore.location=/x\nauthProvider.1=y\nadmin.enableServer=false\nfoo=1\n").unwrap();
+    let (_, warnings) = with("secureClientPort=2281\nssl.keyStore.type=PEM\nauthProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\nadmin.enableServer=false\nfoo=1\n").unwrap();
     let texts: Vec<_> = warnings.iter().map(ToString::to_string).collect();
     assert!(texts[0].ends_with("no TLS") && texts[1].ends_with("no TLS"));
     assert!(texts[2].contains("SASL") && texts[3].contains("admin server"));
@@ -243,7 +243,7 @@ fn an_ensemble_that_cannot_be_joined_is_refused_with_the_reason() {
         ("", "", "holds \"\", and there is no such server.N line"),
         ("3", "", "holds \"3\", and there is no such server.N line"),
         ("1", "clientPort=7", "has its clients on 0.0.0.0:5"),
-        ("1", "sslQuorum=true", "does not have TLS between members"),
+        ("1", "sslQuorum=true", "no TLS between members"),
         ("1", "oraclePath=/x", "does not have an oracle"),
         ("1", "electionAlg=0", "3, the only one"),
         (
@@ -444,5 +444,105 @@ fn words_that_nobody_can_say_are_named() {
             "line 4: 4lw.commands.whitelist allows \"rouk\", which is no four-letter word of this server",
             "line 4: 4lw.commands.whitelist allows \"ok\", which is no four-letter word of this server"
         ]
+    );
+}
+
+/// Asserts that `line` prevents the start of a standalone server and of a member.
+#[track_caller]
+fn assert_refused(line: &str) {
+    let key = line.split('=').next().unwrap();
+    let members = "server.1=a:1:2;5\nserver.2=b:1:2;5";
+    let member = member("1", &format!("{line}\n{members}")).config;
+    for result in [with(line).map(drop), member.map(drop)] {
+        let error = result.expect_err(line).to_string();
+        assert!(error.starts_with(&format!("line 4: {key}")), "{error}");
+    }
+}
+
+#[test]
+fn restrictions_that_cannot_be_enforced_prevent_the_start() {
+    for line in [
+        "sessionRequireClientSASLAuth=true",
+        "sessionRequireClientSASLAuth=TRUE ",
+        "sessionRequireClientSASLAuth=\"true\"",
+        "zookeeper.sessionRequireClientSASLAuth=true",
+        // To Apache ZooKeeper these are two keys, and the first one counts.
+        "sessionRequireClientSASLAuth=true\nzookeeper.sessionRequireClientSASLAuth=false",
+        "enforce.auth.enabled=true",
+        "enforce.auth.schemes=sasl",
+        "sslQuorum=true",
+        "audit.enable=true",
+        "ssl.crl=true",
+        "ssl.ocsp=true",
+        "ssl.quorum.crl=true",
+        "ssl.quorum.ocsp=true",
+        "ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
+        "ssl.quorum.ciphersuites=TLS_AES_256_GCM_SHA384",
+        "ssl.keyStore.location=/no/such/file",
+        "ssl.quorum.trustStore.location=/no/such/file",
+        "java.security.auth.login.config=/no/such/file",
+        "authProvider.1=com.example.Provider",
+        "authProvider.e=org.apache.zookeeper.server.auth.EnsembleAuthenticationProvider",
+        "DigestAuthenticationProvider.digestAlg=SHA-256",
+        // Apache ZooKeeper reads these as "check ACLs" and "disabled".
+        "skipACL=true",
+        "skipACL=YES",
+        "DigestAuthenticationProvider.enabled=yes",
+    ] {
+        assert_refused(line);
+    }
+    let marked = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
+    let error = file(&marked).0.unwrap_err().to_string();
+    assert!(error.starts_with("line 1: enforce.auth.enabled"), "{error}");
+    let error = parse("dataDir=/d\nsecureClientPort=2281").config;
+    let error = error.unwrap_err().to_string();
+    assert!(error.starts_with("line 2: secureClientPort"), "{error}");
+}
+
+/// Until members can authenticate, neither of their ports may open when that is required.
+#[test]
+fn cve_2018_8012_member_authentication_is_not_ignored() {
+    for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {
+        assert_refused(&format!("quorum.auth.{key}=true"));
+    }
+}
+
+#[test]
+fn restriction_in_the_dynamic_file_is_not_ignored() {
+    let dynamic = tempfile::NamedTempFile::new().unwrap();
+    for key in ["sslQuorum", "sessionRequireClientSASLAuth"] {
+        let text = format!("server.1=a:1:2;5\nserver.2=b:1:2;6\n{key}=true");
+        std::fs::write(&dynamic, text).unwrap();
+        let line = format!("dynamicConfigFile={}", dynamic.path().display());
+        let error = member("1", &line).config.unwrap_err().to_string();
+        assert!(error.contains(&format!("line 3: {key}")), "{error}");
+    }
+}
+
+#[test]
+fn settings_that_restrict_nothing_only_warn() {
+    let readable = tempfile::NamedTempFile::new().unwrap();
+    for lines in [
+        "secureClientPort=2281",
+        "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
+        "sessionRequireClientSASLAuth=false",
+        "sessionRequireClientSASLAuth=true\nsessionRequireClientSASLAuth=false",
+        "enforce.auth.schemes=sasl\nenforce.auth.enabled=false",
+        "quorum.auth.enableSasl=false",
+        "sslQuorum=false",
+        "audit.enable=false",
+        "DigestAuthenticationProvider.digestAlg=SHA1",
+        &format!("ssl.keyStore.location={}", readable.path().display()),
+    ] {
+        let (_, warnings) = with(lines).expect(lines);
+        let no_effect = |warning| matches!(warning, &ConfigWarning::NoEffect { .. });
+        assert!(!warnings.is_empty(), "{lines}");
+        assert!(warnings.iter().all(no_effect), "{warnings:?}");
+    }
+    let (_, warnings) = with("requireClientAuthScheme=sasl").unwrap();
+    let warning = warnings[0].to_string();
+    assert!(
+        warning.contains("protects nothing") && warning.contains("sessionRequireClientSASLAuth"),
+        "{warning}"
     );
 }

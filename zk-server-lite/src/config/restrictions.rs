@@ -1,0 +1,96 @@
+//! Settings that restrict access in ways that this server cannot enforce.
+//!
+//! Ignoring one would leave the server more open than its operator intended, so each of them
+//! prevents the start. This module does not know the settings that the server does enforce.
+
+use std::fs::File;
+
+use zk_proto::properties::Property;
+
+use super::complaint::ConfigError;
+use super::value::Value;
+use super::zoo_cfg::{plain, without_byte_order_mark};
+
+/// The package of Apache ZooKeeper's own authentication providers.
+const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
+
+/// Providers that only add identities. Without them, the ACLs that name those deny access.
+const GRANTING_PROVIDERS: [&str; 4] = [
+    "SASLAuthenticationProvider",
+    "X509AuthenticationProvider",
+    "DigestAuthenticationProvider",
+    "IPAuthenticationProvider",
+];
+
+/// Returns an error for each setting that cannot be enforced.
+pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
+    // Only the same spelling overrides a line: to Apache ZooKeeper, `zookeeper.X` is not `X`.
+    let is_overridden = |property: &Property| {
+        let mut later = properties.iter().filter(|other| other.line > property.line);
+        later.any(|other| other.key == property.key)
+    };
+    let enforcement_is_disabled = properties.iter().any(|property| {
+        plain(&property.key) == "enforce.auth.enabled" && Value::new(property).truth() == Ok(false)
+    });
+    let effective = properties.iter().filter(|one| !is_overridden(one));
+    effective
+        .filter_map(|property| check_one(property, enforcement_is_disabled).err())
+        .collect()
+}
+
+fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), ConfigError> {
+    let spelled = without_byte_order_mark(&property.key).unwrap_or(&property.key);
+    let key = plain(spelled);
+    let text = property.value.trim();
+    let is_true = || Value::new(property).truth();
+    let tls_key = key.strip_prefix("ssl.");
+    let tls_key = tls_key.map(|rest| rest.strip_prefix("quorum.").unwrap_or(rest));
+    let feature = match (key, tls_key) {
+        ("sessionRequireClientSASLAuth", _) if is_true()? => "SASL",
+        ("enforce.auth.enabled", _) if is_true()? => "mandatory authentication",
+        // The switch that goes with the list may have been a JVM flag.
+        ("enforce.auth.schemes", _) if !text.is_empty() && !enforcement_is_disabled => {
+            "mandatory authentication"
+        }
+        (
+            "quorum.auth.enableSasl"
+            | "quorum.auth.learnerRequireSasl"
+            | "quorum.auth.serverRequireSasl",
+            _,
+        ) if is_true()? => "SASL between members",
+        ("sslQuorum", _) if is_true()? => "TLS between members",
+        ("audit.enable", _) if is_true()? => "audit log",
+        ("DigestAuthenticationProvider.digestAlg", _)
+            if !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) =>
+        {
+            "digest algorithm but SHA1"
+        }
+        (_, Some("crl" | "ocsp")) if is_true()? => "TLS",
+        (_, Some("ciphersuites")) if !text.is_empty() => "TLS",
+        ("java.security.auth.login.config", _)
+        | (_, Some("keyStore.location" | "trustStore.location"))
+            if !text.is_empty() =>
+        {
+            return File::open(text).map(drop).map_err(|error| {
+                let line = property.line;
+                ConfigError::Contradiction(format!(
+                    "line {line}: {spelled}: cannot read the file: {error}"
+                ))
+            });
+        }
+        _ if key.starts_with("authProvider.") && !only_grants(text) => {
+            "such authentication provider"
+        }
+        _ => return Ok(()),
+    };
+    Err(ConfigError::Unenforceable {
+        line: property.line,
+        key: spelled.to_owned(),
+        feature,
+    })
+}
+
+fn only_grants(class: &str) -> bool {
+    let name = class.strip_prefix(PROVIDER_PACKAGE);
+    name.is_some_and(|name| GRANTING_PROVIDERS.contains(&name))
+}
