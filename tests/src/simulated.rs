@@ -55,7 +55,7 @@ impl Simulated {
             tick,
             min_session_timeout: 1,
             max_session_timeout: i32::MAX,
-            secret: Some([3; 32]),
+            secret: Some([3; 32].into()),
             ..EngineConfig::default()
         })
     }

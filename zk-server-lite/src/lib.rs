@@ -100,6 +100,7 @@ mod faults;
 mod four_letter;
 mod net;
 mod restore;
+mod secret;
 mod server;
 
 pub use config::{
@@ -108,6 +109,7 @@ pub use config::{
 pub use driver::halt::Failure;
 pub use ensemble::{ZkEnsemble, ZkEnsembleBuilder};
 pub use faults::{AfterSwallow, Fault, Operation, Requests};
+pub use secret::Secret;
 pub use server::{
     Connecting, InProcessStream, Network, NetworkStream, StartError, StoppedServer, ZkServer,
     ZkServerBuilder,

@@ -140,7 +140,7 @@ impl Running {
             server_id: u8::try_from(id.0).expect("few members"),
             session_start: drawn,
             extended_types: true,
-            secret: Some([7; 32]),
+            secret: Some([7; 32].into()),
             // Small enough for images in several pieces.
             piece: Work {
                 items: 40,

@@ -166,8 +166,8 @@ impl<'a> Replay<'a> {
             extended_types,
             enforce_quota: true,
             // super:secret
-            super_digest: Some("super:lK75jTNcA+U9vtVEw5vB51mj/w4=".to_owned()),
-            secret: Some([3; 32]),
+            super_digest: Some("super:lK75jTNcA+U9vtVEw5vB51mj/w4=".into()),
+            secret: Some([3; 32].into()),
             ..EngineConfig::default()
         };
         Self {

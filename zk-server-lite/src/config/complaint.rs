@@ -166,8 +166,8 @@ pub enum ConfigWarning {
         line: usize,
         /// The key.
         key: String,
-        /// The value as it is taken.
-        value: String,
+        /// The value as it is taken; `None` if it could be a secret.
+        value: Option<String>,
         /// What is odd about it.
         oddity: Oddity,
         /// The directory that it names, absolute, where it names one.
@@ -266,7 +266,10 @@ impl std::fmt::Display for ConfigWarning {
                 oddity,
                 directory,
             } => {
-                write!(f, "line {line}: {key}={value}: {oddity}")?;
+                match value {
+                    Some(value) => write!(f, "line {line}: {key}={value}: {oddity}")?,
+                    None => write!(f, "line {line}: {key}: {oddity}")?,
+                }
                 match directory {
                     Some(directory) => write!(f, "; the directory is {}", directory.display()),
                     None => Ok(()),

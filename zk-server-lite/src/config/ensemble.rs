@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::complaint::{ConfigError, ConfigWarning};
 use super::no_effect::ENSEMBLE;
 use super::value::Value;
+use crate::Secret;
 use crate::pipeline::EngineConfig;
 use zk_proto::properties::Property;
 
@@ -40,7 +41,7 @@ pub struct EnsembleConfig {
     pub leader_wait: Duration,
     /// `zkServerLite.sessionSecret`, which Apache ZooKeeper does not have: from this the passwords of sessions are made, on all members. `None`: they
     /// are made as there, so that sessions can move to members of Apache ZooKeeper, and whoever knows the number of a session can take it over.
-    pub session_secret: Option<String>,
+    pub session_secret: Option<Secret>,
 }
 
 /// One member of an ensemble.
@@ -124,7 +125,7 @@ pub(super) struct Settings {
     /// With its line.
     peer_type: Option<(usize, PeerType)>,
     leader_wait: Option<Duration>,
-    session_secret: Option<String>,
+    session_secret: Option<Secret>,
     groups: BTreeMap<i64, Vec<i64>>,
     weights: BTreeMap<i64, u64>,
     /// Where they stand.
@@ -169,7 +170,7 @@ impl Settings {
                         property.line, property.key
                     )));
                 }
-                self.session_secret = Some(secret.to_owned());
+                self.session_secret = Some(secret.into());
             }
             "electionAlg" if property.value.trim() == "3" => {}
             "electionAlg" => return Err(value.refuse("3, the only one since ZooKeeper 3.6")),

@@ -9,6 +9,16 @@ use zk_proto::properties::Property;
 /// Keys whose value is a directory.
 const DIRECTORIES: [&str; 2] = ["dataDir", "dataLogDir"];
 
+/// The only keys whose values a warning quotes. Any other may hold a password, for example if its
+/// key is mistyped. The value of a numeric key is quoted by the error that it causes.
+const PUBLIC: [&str; 5] = [
+    "dataDir",
+    "dataLogDir",
+    "dynamicConfigFile",
+    "clientPortAddress",
+    "4lw.commands.whitelist",
+];
+
 /// What is to be said of a value. `latin1` is whether it was written in bytes beyond ASCII, which Java reads as ISO-8859-1.
 pub(super) fn oddity(property: &Property, key: &str, latin1: bool) -> Option<ConfigWarning> {
     let value = property.value.trim();
@@ -33,7 +43,7 @@ pub(super) fn oddity(property: &Property, key: &str, latin1: bool) -> Option<Con
         line: property.line,
         key: property.key.clone(),
         oddity,
-        value: value.to_owned(),
+        value: PUBLIC.contains(&key).then(|| value.to_owned()),
         directory: is_directory.then(|| absolute(Path::new(value))),
     })
 }

@@ -18,8 +18,8 @@ use zk_proto::frame::DEFAULT_MAX_FRAME;
 
 pub use ensemble::{EnsembleConfig, MemberConfig};
 
+use crate::Secret;
 use crate::pipeline::{Budget, EngineConfig};
-use crate::session::password::Secret;
 
 /// The four-letter words that the server answers (`4lw.commands.whitelist`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,7 +122,7 @@ pub struct ServerConfig {
     /// `skipACL`.
     pub skip_acl: bool,
     /// `DigestAuthenticationProvider.superDigest`: `user:hash`.
-    pub super_digest: Option<String>,
+    pub super_digest: Option<Secret>,
     /// `DigestAuthenticationProvider.enabled`.
     pub digest_auth: bool,
     /// `globalOutstandingLimit`: while more writes than this are unanswered, the server reads nothing from the connections that wait
@@ -240,6 +240,6 @@ impl ServerConfig {
 #[cfg(feature = "unstable-internals")]
 impl From<&ServerConfig> for EngineConfig {
     fn from(config: &ServerConfig) -> Self {
-        config.engine(Some(Secret::default()), 0)
+        config.engine(Some([0; 32].into()), 0)
     }
 }

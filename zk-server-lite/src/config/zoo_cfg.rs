@@ -243,8 +243,8 @@ impl Draft {
                 }
             }
             "DigestAuthenticationProvider.superDigest" => {
-                config.super_digest =
-                    Some(property.value.trim().to_owned()).filter(|digest| !digest.is_empty());
+                let digest = property.value.trim();
+                config.super_digest = (!digest.is_empty()).then(|| digest.into());
             }
             // Apache ZooKeeper reads "yes" as false here.
             "DigestAuthenticationProvider.enabled" => {

@@ -12,12 +12,12 @@ use zk_proto::{SessionId, Zxid};
 
 use super::due::Length;
 use super::snapshots::PIECE;
+use crate::Secret;
 use crate::config::{ServerConfig, SnapshotCompression};
 use crate::pipeline::Database;
-use crate::session::password::Secret;
 use crate::storage::{
-    Compression, DataDir, Disk, LogOptions, RecoverOptions, SessionSecret, SnapshotWriter,
-    StorageError, TxnLog, recover,
+    Compression, DataDir, Disk, LogOptions, RecoverOptions, SnapshotWriter, StorageError, TxnLog,
+    open_session_secret, recover,
 };
 
 /// The highest zxid that a server starts from. Above it, too few zxids would be left.
@@ -46,7 +46,7 @@ pub(crate) fn open(
 ) -> Result<Opened, StorageError> {
     let begun = Instant::now();
     let dir = DataDir::open(&*disk, data_dir, config.data_log_dir.as_deref())?;
-    let secret = *SessionSecret::open(&*disk, dir.snap_dir())?.bytes();
+    let secret = open_session_secret(&*disk, dir.snap_dir())?;
     let mut database = Database::empty(config.extended_types);
     let options = RecoverOptions {
         trust_empty: config.trust_empty,

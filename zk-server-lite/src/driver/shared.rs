@@ -482,7 +482,7 @@ mod tests {
         let clock = Clock::new();
         let config = ServerConfig::default();
         let engine = Engine::new(
-            config.engine(Some([0; 32]), 0),
+            config.engine(Some([0; 32].into()), 0),
             Database::empty(false),
             clock.now(),
         );

@@ -16,7 +16,7 @@ use crate::config::ServerConfig;
 use crate::net::accept::Port;
 use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::memory::MemoryDisk;
-use crate::storage::{Disk, RealDisk, SessionSecret};
+use crate::storage::{Disk, RealDisk, random_session_secret};
 
 /// Where a member has its files on a disk in memory.
 const DIR: &str = "/zookeeper";
@@ -107,7 +107,7 @@ impl ZkEnsembleBuilder {
             ));
         }
         let hub = Arc::new(Hub::new(ids.iter().copied()));
-        let secret = SessionSecret::random().map_err(StartError::system("get randomness"))?;
+        let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
         // All ports before any member: each of them shows where all are.
         let mut ports = Vec::new();
         let mut config = String::new();
@@ -150,7 +150,7 @@ impl ZkEnsembleBuilder {
                     init: 10,
                     sync: 5,
                 },
-                secret: Some(*secret.bytes()),
+                secret: Some(secret.clone()),
             };
             let dir = fresh.dir.clone().unwrap_or_else(|| DIR.into());
             let builder = server.clone().data_dir(dir).configure(|config| {

@@ -47,7 +47,6 @@ use hub::Hub;
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 #[doc(alias = "TestingCluster")]
 pub struct ZkEnsemble {
     hub: Arc<Hub>,
@@ -70,6 +69,15 @@ enum State {
     Stopped(Box<StoppedServer>),
     /// Only while it changes.
     Changing,
+}
+
+/// Omits the messages in transit, which hold the identities and the data of clients.
+impl std::fmt::Debug for ZkEnsemble {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ZkEnsemble")
+            .field("members", &self.members)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ZkEnsemble {

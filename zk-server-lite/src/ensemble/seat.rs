@@ -16,6 +16,7 @@ use super::inbox::{Inbox, Incoming};
 use super::network::Network;
 use super::sockets::{Addresses, HostPort, MemberPorts, Sockets};
 use super::store::{MemberDir, MemberStore};
+use crate::Secret;
 use crate::config::{EnsembleConfig, ServerConfig};
 use crate::driver::clock::wall_ms;
 use crate::driver::disk::describe;
@@ -26,7 +27,6 @@ use crate::driver::shared::Shared;
 use crate::driver::snapshots::Snapshots;
 use crate::pipeline::{Database, ImageReader, Order, PeerEvent};
 use crate::server::StartError;
-use crate::session::password::{Secret, secret_of};
 use crate::storage::{Disk, StorageError};
 use crate::time::Time;
 
@@ -129,6 +129,13 @@ impl Seat {
             };
             (ServerId(member.id), ports)
         });
+        if config.session_secret.is_none() {
+            tracing::warn!(
+                "zkServerLite.sessionSecret is not set: session passwords can be computed from \
+                 session ids, so any client can hijack a session. Set the same secret on all \
+                 members once none of them runs Apache ZooKeeper"
+            );
+        }
         let addresses = Addresses {
             me: ServerId(config.my_id),
             members: members.collect(),
@@ -147,7 +154,7 @@ impl Seat {
                 init: config.init_limit,
                 sync: config.sync_limit,
             },
-            secret: config.session_secret.as_deref().map(secret_of),
+            secret: config.session_secret.clone(),
         })
     }
 

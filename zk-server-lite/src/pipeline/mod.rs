@@ -56,8 +56,8 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::frame::DEFAULT_MAX_FRAME;
 use zk_proto::{SessionId, Zxid};
 
+use crate::Secret;
 use crate::session::ids::SessionIds;
-use crate::session::password;
 use crate::time::Time;
 use crate::tree::DataTree;
 use membership::Membership;
@@ -101,7 +101,7 @@ pub struct EngineConfig {
     /// `skipACL`.
     pub skip_acl: bool,
     /// `DigestAuthenticationProvider.superDigest`: `user:hash`.
-    pub super_digest: Option<String>,
+    pub super_digest: Option<Secret>,
     /// `DigestAuthenticationProvider.enabled`.
     pub digest_auth: bool,
     /// `globalOutstandingLimit`: requests in process above which busy connections are not read.
@@ -117,7 +117,7 @@ pub struct EngineConfig {
     /// `znode.container.maxNeverUsedIntervalMs`; zero means never.
     pub container_max_never_used: Duration,
     /// The secret of the data directory, for session passwords. `None`: they are those of Apache ZooKeeper, which everybody can know.
-    pub secret: Option<password::Secret>,
+    pub secret: Option<Secret>,
     /// How much work a call does before it leaves the rest to [`Engine::go_on`].
     pub piece: Work,
 }
@@ -144,7 +144,7 @@ impl Default for EngineConfig {
             container_check_interval: Duration::from_secs(60),
             container_max_per_minute: 10_000,
             container_max_never_used: Duration::ZERO,
-            secret: Some([0; 32]),
+            secret: Some([0; 32].into()),
             piece: Budget::PIECE,
         }
     }

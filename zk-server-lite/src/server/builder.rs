@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::in_process::CurrentServer;
 use super::{StartError, ZkServer, launch};
+use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
 use crate::ensemble::Seat;
 use crate::net::accept::Port;
@@ -108,7 +109,7 @@ impl ZkServerBuilder {
     }
 
     /// The super user, as `user:base64(sha1(user:password))` (`DigestAuthenticationProvider.superDigest`).
-    pub fn super_digest(mut self, digest: impl Into<String>) -> Self {
+    pub fn super_digest(mut self, digest: impl Into<Secret>) -> Self {
         self.config.super_digest = Some(digest.into());
         self
     }

@@ -17,10 +17,16 @@ const DUPLEX_BYTES: usize = 64 << 10;
 ///
 /// It also works while tokio's time is paused. A write then returns only after the server has answered, so that no timeout
 /// ends before the answer arrives.
-#[derive(Debug)]
 pub struct InProcessStream {
     stream: DuplexStream,
     server: Weak<Shared>,
+}
+
+/// Omits the bytes in transit, which can be credentials.
+impl std::fmt::Debug for InProcessStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InProcessStream").finish_non_exhaustive()
+    }
 }
 
 impl InProcessStream {

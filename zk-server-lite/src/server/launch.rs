@@ -159,9 +159,7 @@ fn run(
     shared.finish();
     drop(runtime);
     shared.hang_up();
-    if store.is_some() || seat.is_some() {
-        return None;
-    }
+    let secret = secret?;
     let locked = Arc::into_inner(shared)?.into_locked()?;
     Some(MemoryState {
         database: locked.into_engine().into_database(),

@@ -14,6 +14,7 @@ pub use network::{Connecting, Network, NetworkStream};
 pub use prepare::StartError;
 pub use stopped::StoppedServer;
 
+use std::fmt;
 use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
@@ -48,7 +49,6 @@ use stopped::MemoryState;
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 #[doc(alias = "TestingServer")]
 #[doc(alias = "ZooKeeperServerMain")]
 #[doc(alias = "KazooTestHarness")]
@@ -61,6 +61,15 @@ pub struct ZkServer {
     /// Its place in an ensemble.
     seat: Option<Box<Seat>>,
     current: CurrentServer,
+}
+
+/// Omits the data and the connections' buffers, which hold credentials and session passwords.
+impl fmt::Debug for ZkServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ZkServer")
+            .field("address", &self.address)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ZkServer {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::stopped::MemoryState;
+use crate::Secret;
 use crate::config::ServerConfig;
 use crate::config::literal::absolute;
 use crate::driver::clock::Clock;
@@ -17,7 +18,7 @@ use crate::ensemble::{MemberThreads, Peers, Seat};
 use crate::net::accept::Port;
 use crate::net::poller;
 use crate::pipeline::{Database, Engine, EngineConfig};
-use crate::storage::{Disk, SessionSecret};
+use crate::storage::{Disk, random_session_secret};
 
 /// Why a server did not start. The text contains the reason of the operating system.
 #[derive(Clone, thiserror::Error)]
@@ -66,7 +67,8 @@ pub(super) struct Prepared {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
     pub(super) poller: poller::Prepared,
-    pub(super) secret: [u8; 32],
+    /// The session secret of a server that has no directory to keep it in.
+    pub(super) secret: Option<Secret>,
     pub(super) store: Option<Store>,
     /// The threads of a member of an ensemble.
     pub(super) member: Option<MemberThreads>,
@@ -104,7 +106,7 @@ pub(super) fn prepare(
             .map_err(StartError::Storage)?;
         let settings = EngineConfig {
             server_id: seat.server_id(),
-            ..config.engine(seat.secret, session_start)
+            ..config.engine(seat.secret.clone(), session_start)
         };
         let engine = Engine::join(settings, database, zab, clock.now());
         let locked = Locked::new(engine, Box::new(MemoryJournal));
@@ -119,7 +121,7 @@ pub(super) fn prepare(
             shared,
             address,
             poller,
-            secret: seat.secret.unwrap_or_default(),
+            secret: None,
             store: None,
             member: Some(member),
         });
@@ -148,7 +150,7 @@ pub(super) fn prepare(
             "opening the data directory"
         );
         let opened = open::open(&config, &dir, disk).map_err(StartError::Storage)?;
-        let (secret, took) = (opened.secret, opened.took);
+        let (secret, took) = (opened.secret.clone(), opened.took);
         let (database, journal, mut store, log) = opened.into_parts(&config);
         let shared = serve(database, secret, journal, config);
         shared.metrics.recovery.add(took);
@@ -159,7 +161,7 @@ pub(super) fn prepare(
             shared,
             address,
             poller,
-            secret,
+            secret: None,
             store: Some(store),
             member: None,
         });
@@ -167,16 +169,16 @@ pub(super) fn prepare(
     let (database, secret) = match memory_state {
         Some(memory_state) => (memory_state.database, memory_state.secret),
         None => {
-            let secret = SessionSecret::random().map_err(StartError::system("get randomness"))?;
-            (Database::empty(config.extended_types), *secret.bytes())
+            let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
+            (Database::empty(config.extended_types), secret)
         }
     };
-    let shared = serve(database, secret, Box::new(MemoryJournal), config);
+    let shared = serve(database, secret.clone(), Box::new(MemoryJournal), config);
     Ok(Prepared {
         shared,
         address,
         poller,
-        secret,
+        secret: Some(secret),
         store: None,
         member: None,
     })

@@ -1,9 +1,11 @@
 //! A server that was stopped, with everything that it needs to start again.
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::in_process::CurrentServer;
 use super::{StartError, ZkServer, launch};
+use crate::Secret;
 use crate::config::ServerConfig;
 use crate::driver::halt::Failure;
 use crate::ensemble::Seat;
@@ -27,7 +29,6 @@ use crate::storage::Disk;
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct StoppedServer {
     pub(super) config: ServerConfig,
     /// `None` if it had none, or somebody was quicker; a restart tries again.
@@ -38,6 +39,16 @@ pub struct StoppedServer {
     pub(super) seat: Option<Box<Seat>>,
     /// Clients that were connected through it come back to the next server.
     pub(super) current: CurrentServer,
+}
+
+/// Omits the data, which includes ACLs and whatever clients have stored.
+impl fmt::Debug for StoppedServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoppedServer")
+            .field("config", &self.config)
+            .field("failure", &self.failure)
+            .finish_non_exhaustive()
+    }
 }
 
 impl StoppedServer {
@@ -77,5 +88,5 @@ impl StoppedServer {
 #[derive(Debug)]
 pub(super) struct MemoryState {
     pub(super) database: Database,
-    pub(super) secret: [u8; 32],
+    pub(super) secret: Secret,
 }

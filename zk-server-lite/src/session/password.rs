@@ -4,25 +4,15 @@
 //! the data directory holds, or the members of an ensemble in one process. In an ensemble of several processes a member of Apache ZooKeeper may take
 //! part, so there is no secret, and the password is Java's.
 
-use sha1::{Digest, Sha1};
+use ctutils::CtEq as _;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha1::Sha1;
 use zk_proto::SessionId;
+
+use crate::Secret;
 
 /// Bytes of a password.
 pub const LENGTH: usize = 16;
-
-/// The secret of a data directory.
-pub type Secret = [u8; 32];
-
-/// The secret that a text stands for, which people write into configurations.
-#[must_use]
-pub fn secret_of(text: &str) -> Secret {
-    let mut secret = [0; 32];
-    for (half, part) in secret.chunks_mut(16).zip([&b"1"[..], b"2"]) {
-        let digest = Sha1::new().chain_update(part).chain_update(text).finalize();
-        half.copy_from_slice(&digest[..16]);
-    }
-    secret
-}
 
 /// The password of a session: HMAC-SHA-1 of its id under the secret, cut to 16 bytes; without a secret, that of Apache ZooKeeper.
 #[must_use]
@@ -30,25 +20,11 @@ pub fn derive(secret: Option<&Secret>, session: SessionId) -> [u8; LENGTH] {
     let Some(secret) = secret else {
         return known_to_all(session);
     };
-    const BLOCK: usize = 64;
-    let pad = |byte: u8| {
-        let mut block = [byte; BLOCK];
-        block
-            .iter_mut()
-            .zip(secret)
-            .for_each(|(place, key)| *place ^= key);
-        block
-    };
-    let inner = Sha1::new()
-        .chain_update(pad(0x36))
-        .chain_update(session.0.to_be_bytes())
-        .finalize();
-    let outer = Sha1::new()
-        .chain_update(pad(0x5c))
-        .chain_update(inner)
-        .finalize();
+    let mac = Hmac::<Sha1>::new_from_slice(secret.expose());
+    let mac = mac.expect("HMAC accepts keys of any length");
+    let tag = mac.chain_update(session.0.to_be_bytes()).finalize();
     let mut password = [0; LENGTH];
-    password.copy_from_slice(&outer[..LENGTH]);
+    password.copy_from_slice(&tag.into_bytes()[..LENGTH]);
     password
 }
 
@@ -69,13 +45,7 @@ fn known_to_all(session: SessionId) -> [u8; LENGTH] {
 /// Whether `given` is the session's password, in a time that does not depend on where it differs.
 #[must_use]
 pub fn verify(secret: Option<&Secret>, session: SessionId, given: &[u8]) -> bool {
-    let expected = derive(secret, session);
-    given.len() == LENGTH
-        && expected
-            .iter()
-            .zip(given)
-            .fold(0, |differences, (a, b)| differences | (a ^ b))
-            == 0
+    derive(secret, session)[..].ct_eq(given).to_bool()
 }
 
 #[cfg(test)]
@@ -89,11 +59,13 @@ mod tests {
 
     #[test]
     fn only_the_secret_makes_the_password() {
-        let password = derive(Some(&[1; 32]), SessionId(7));
-        assert!(verify(Some(&[1; 32]), SessionId(7), &password));
-        assert!(!verify(Some(&[1; 32]), SessionId(8), &password));
-        assert!(!verify(Some(&[2; 32]), SessionId(7), &password));
-        assert!(!verify(Some(&[1; 32]), SessionId(7), &[]));
+        let (secret, other) = (Secret::from([1; 32]), Secret::from([2; 32]));
+        let password = derive(Some(&secret), SessionId(7));
+        assert!(verify(Some(&secret), SessionId(7), &password));
+        assert!(!verify(Some(&secret), SessionId(8), &password));
+        assert!(!verify(Some(&other), SessionId(7), &password));
+        assert!(!verify(Some(&secret), SessionId(7), &password[..1]));
+        assert!(!verify(Some(&secret), SessionId(7), &[]));
     }
 
     /// As `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new byte[16])` gives them.
@@ -104,10 +76,11 @@ mod tests {
         assert!(verify(None, SessionId(0x1000_0000_0000_0000), &JAVAS));
     }
 
+    /// Sessions survive an upgrade only while this holds. The value is from Python's `hmac`.
     #[test]
-    fn a_text_is_always_the_same_secret() {
-        assert_eq!(secret_of("a text"), secret_of("a text"));
-        assert_ne!(secret_of("a text"), secret_of("another"));
-        assert_ne!(secret_of("a text")[..16], secret_of("a text")[16..]);
+    fn password_is_the_truncated_hmac_sha1_of_the_session_id() {
+        let password = derive(Some(&[1; 32].into()), SessionId(7));
+        let expected = 0x4c20_f1b9_4157_c9ee_c4ce_ef8e_638e_2920_u128;
+        assert_eq!(password, expected.to_be_bytes());
     }
 }

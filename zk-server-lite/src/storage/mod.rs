@@ -41,7 +41,7 @@ pub use purge::{RETAIN_MIN, purge};
 pub use reader::{LogEnd, LogEntry, LogReader};
 pub(crate) use recover::new_history;
 pub use recover::{History, RecoverOptions, Recovered, Warning, recover};
-pub use secret::SessionSecret;
+pub use secret::{open_session_secret, random_session_secret};
 pub use snapshot_write::{SnapshotWriter, encode_maps};
 pub use tail::{Stretches, length, length_behind, tail};
 pub use truncate::truncate;

@@ -56,7 +56,7 @@ pub(crate) fn config() -> EngineConfig {
         max_session_timeout: 10_000,
         extended_types: true,
         session_start: 77,
-        secret: Some([7; 32]),
+        secret: Some([7; 32].into()),
         ..EngineConfig::default()
     }
 }

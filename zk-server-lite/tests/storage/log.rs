@@ -11,7 +11,7 @@ use zk_proto::{SessionId, Zxid};
 use zk_server_lite::storage::memory::{Crash, MemoryDisk};
 use zk_server_lite::storage::{
     Compression, DataDir, Disk, Epochs, History, LogOptions, LogReader, RealDisk, RecoverOptions,
-    SessionSecret, StorageError, TxnLog, purge,
+    StorageError, TxnLog, open_session_secret, purge,
 };
 
 const SNAP: &str = "/snap";
@@ -456,9 +456,9 @@ fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
         DataDir::open(&RealDisk, &data, None).unwrap_err(),
         StorageError::Locked { .. }
     ));
-    let secret = SessionSecret::open(&RealDisk, dir.snap_dir()).unwrap();
-    assert_eq!(format!("{secret:?}"), "SessionSecret(..)");
-    assert!(SessionSecret::open(&RealDisk, dir.snap_dir()).unwrap() == secret);
+    let secret = open_session_secret(&RealDisk, dir.snap_dir()).unwrap();
+    assert_eq!(format!("{secret:?}"), "<hidden>");
+    assert!(open_session_secret(&RealDisk, dir.snap_dir()).unwrap() == secret);
     let mode = std::fs::metadata(dir.snap_dir().join("session-secret"))
         .unwrap()
         .permissions()

@@ -54,7 +54,7 @@ fn properties_of_the_jvm_are_keys_with_and_without_their_prefix() {
         let (config, warnings) = with(&lines).unwrap();
         assert_eq!(warnings, []);
         assert_eq!(config.container_check_interval, Duration::from_millis(50));
-        assert_eq!(config.super_digest.as_deref(), Some("super:x="));
+        assert_eq!(config.super_digest, Some("super:x=".into()));
         assert!(config.skip_acl && !config.force_sync);
         assert_eq!(config.jute_max_buffer, 4096);
         let allows = |word| config.four_letter_words.allows(word);

@@ -67,7 +67,9 @@ impl Replica {
                 let known = match packet.scheme.or_empty() {
                     "digest" if self.config.digest_auth => {
                         let id = acl::digest_identity(packet.auth.as_bytes());
-                        let is_super = self.config.super_digest.as_deref() == Some(&*id.id);
+                        let digest = self.config.super_digest.as_ref();
+                        let is_super =
+                            digest.is_some_and(|digest| digest.matches(id.id.as_bytes()));
                         let super_id = is_super.then(|| Id::new("super", ""));
                         add_identities(&mut state.ids, super_id.into_iter().chain([id]))
                     }

@@ -1,0 +1,77 @@
+//! The type of every secret that the server holds. It does not know what a secret is for.
+
+use std::fmt;
+
+use ctutils::CtEq as _;
+use secrecy::{ExposeSecret as _, SecretSlice};
+
+/// A password, password hash or key.
+///
+/// `Debug` does not show it, there is no `Display`, comparison takes constant time for a given
+/// length, and its memory is zeroed on drop.
+///
+/// ```
+/// use zk_server_lite::Secret;
+///
+/// let secret = Secret::from("correct horse battery staple");
+/// assert_eq!(format!("{secret:?}"), "<hidden>");
+/// ```
+#[derive(Clone)]
+pub struct Secret(SecretSlice<u8>);
+
+impl Secret {
+    pub(crate) fn expose(&self) -> &[u8] {
+        self.0.expose_secret()
+    }
+
+    /// Compares with `other` in constant time.
+    pub(crate) fn matches(&self, other: &[u8]) -> bool {
+        self.expose().ct_eq(other).to_bool()
+    }
+}
+
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text.into_bytes().into())
+    }
+}
+
+impl From<&str> for Secret {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl<const N: usize> From<[u8; N]> for Secret {
+    fn from(bytes: [u8; N]) -> Self {
+        Self(bytes.to_vec().into())
+    }
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.matches(other.expose())
+    }
+}
+
+impl Eq for Secret {}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<hidden>")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_matches_only_the_same_bytes() {
+        let secret = Secret::from("abc");
+        assert!(secret.matches(b"abc"));
+        for other in ["", "ab", "abd", "abcd"] {
+            assert!(!secret.matches(other.as_bytes()), "{other}");
+        }
+    }
+}
