@@ -76,12 +76,27 @@ impl fmt::Debug for Perms {
 newtype_field!(Perms, i32);
 
 /// Who: a scheme and an id in it, such as `digest` and `user:hash`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+///
+/// `Debug` omits the hash of a `digest` id, and the password that `auth:user:password` carries.
+#[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Id {
     /// `world`, `ip`, `digest`, `auth`, `x509`, `sasl`, or one a server was taught.
     pub scheme: Cow<'static, str>,
     /// What the scheme makes of it.
     pub id: Cow<'static, str>,
+}
+
+impl fmt::Debug for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let id = match (&*self.scheme, self.id.split_once(':')) {
+            ("digest" | "auth", Some((user, _))) => &format!("{user}:<hidden>"),
+            _ => &*self.id,
+        };
+        f.debug_struct("Id")
+            .field("scheme", &self.scheme)
+            .field("id", &id)
+            .finish()
+    }
 }
 
 impl Id {
@@ -262,6 +277,18 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    #[test]
+    fn debug_output_of_an_id_has_no_hash_or_password() {
+        for (scheme, id, shown) in [
+            ("digest", "bob:hash", "bob:<hidden>"),
+            ("auth", "bob:password", "bob:<hidden>"),
+            ("ip", "::1", "::1"),
+        ] {
+            let expected = format!("Id {{ scheme: {scheme:?}, id: {shown:?} }}");
+            assert_eq!(format!("{:?}", Id::new(scheme, id)), expected);
+        }
+    }
 
     #[test]
     fn the_open_list_is_one_list_among_others() {

@@ -557,6 +557,9 @@ impl Player<'_> {
                 for run in entries.chunk_by_mut(same) {
                     run.sort_by(|left, right| left.id.id.cmp(&right.id.id));
                 }
+                // `Debug` hides the hashes, which have to be compared too.
+                let ids: Vec<_> = entries.iter().map(|entry| entry.id.id.clone()).collect();
+                return format!("{response:?} {ids:?}");
             }
             Response::Children(body) => sort(&mut body.children),
             Response::Children2(body) => {
