@@ -343,7 +343,7 @@ fn has_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<bool, StorageErro
 /// Makes an empty file that stays.
 fn put_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<(), StorageError> {
     let path = dir.join(name);
-    let file = disk.create(&path, false);
+    let file = disk.create(&path);
     let made = file.and_then(|file| file.sync());
     made.map_err(StorageError::io("write", &path))?;
     disk.sync_dir(dir).map_err(StorageError::io("force", dir))

@@ -316,7 +316,7 @@ mod tests {
     fn a_long_file_is_forced_a_megabyte_at_a_time() {
         let disk = MemoryDisk::new();
         disk.create_dir(Path::new("/d")).unwrap();
-        let file = disk.create(Path::new("/d/f"), false).unwrap();
+        let file = disk.create(Path::new("/d/f")).unwrap();
         let mut pack = Pack::new(file, Compression::None);
         for (pieces, forces) in [(4, 0..=0), (60, 7..=9)] {
             for _ in 0..pieces {

@@ -5,11 +5,15 @@
 //! [`Disk::sync_dir`].
 
 use std::fmt::Debug;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
+
+/// The files hold every node's data and ACL, so only their owner may read them.
+pub(super) const FILE_MODE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// A directory tree on something durable.
 pub trait Disk: Debug + Send + Sync {
@@ -22,17 +26,17 @@ pub trait Disk: Debug + Send + Sync {
     /// When the directory cannot be read.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Creates a directory and its parents; nothing happens if it is there.
+    /// Creates a directory and its parents with mode 0700; nothing happens if it is there.
     ///
     /// # Errors
     /// When it cannot be created.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Creates a file, or empties the one there. `private` restricts it to its owner (mode 0600).
+    /// Creates a file with mode 0600, or empties the one there.
     ///
     /// # Errors
     /// When it cannot be created.
-    fn create(&self, path: &Path, private: bool) -> io::Result<Arc<dyn DiskFile>>;
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Opens a file for reading, and for writing if `write`.
     ///
@@ -114,15 +118,16 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        std::fs::create_dir_all(dir)
+        DirBuilder::new()
+            .recursive(true)
+            .mode(DIRECTORY_MODE)
+            .create(dir)
     }
 
-    fn create(&self, path: &Path, private: bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        if private {
-            options.mode(0o600);
-        }
+        options.mode(FILE_MODE);
         Ok(Arc::new(RealFile(options.open(path)?)))
     }
 
@@ -202,9 +207,8 @@ pub(crate) fn replace_small(
     path: &Path,
     temporary: &Path,
     content: &[u8],
-    private: bool,
 ) -> io::Result<()> {
-    let file = disk.create(temporary, private)?;
+    let file = disk.create(temporary)?;
     file.write_at(content, 0)?;
     file.sync()?;
     drop(file);

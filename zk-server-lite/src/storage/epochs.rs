@@ -104,7 +104,7 @@ impl Epochs {
     pub fn announce_current(&self, epoch: u32) -> Result<(), StorageError> {
         let path = self.dir.join(temporary(CURRENT));
         let write = || {
-            let file = self.disk.create(&path, false)?;
+            let file = self.disk.create(&path)?;
             file.write_at(epoch.to_string().as_bytes(), 0)?;
             file.sync()?;
             self.disk.sync_dir(&self.dir)
@@ -154,7 +154,6 @@ impl Epochs {
             &path,
             &self.dir.join(temporary(name)),
             content.as_bytes(),
-            false,
         )
         .map_err(StorageError::io("write", &path))?;
         Ok(epoch)

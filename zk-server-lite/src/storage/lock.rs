@@ -5,8 +5,10 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use super::disk::FILE_MODE;
 use super::error::StorageError;
 
 /// The lock file's name, in `dataDir` and, if it is another, in `dataLogDir`.
@@ -30,6 +32,7 @@ impl DataDirLock {
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(FILE_MODE)
             .open(&path)
             .map_err(StorageError::io("open", &path))?;
         match file.try_lock() {

@@ -298,7 +298,7 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    fn create(&self, path: &Path, _private: bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.step()?;
         // A file that is emptied keeps its place; it is forced like any other change.

@@ -170,7 +170,7 @@ impl Filler {
 
     /// `None` when stopped meanwhile.
     fn fill(&self, size: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
-        let file = self.disk.create(&self.path, false)?;
+        let file = self.disk.create(&self.path)?;
         let zeros = vec![0; ZEROS];
         let mut offset = 0;
         while offset < size {

@@ -40,7 +40,7 @@ pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, Storag
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let secret =
                 random_session_secret().map_err(StorageError::io("draw a secret for", &path))?;
-            disk::replace_small(disk, &path, &dir.join(TEMPORARY), secret.expose(), true)
+            disk::replace_small(disk, &path, &dir.join(TEMPORARY), secret.expose())
                 .map_err(StorageError::io("write", &path))?;
             Ok(secret)
         }

@@ -46,7 +46,7 @@ impl SnapshotWriter {
     ) -> Result<Self, StorageError> {
         let path = dir.join(names::UNBORN_SNAPSHOT);
         let file = disk
-            .create(&path, false)
+            .create(&path)
             .map_err(StorageError::io("create", &path))?;
         let mut writer = Self {
             disk,

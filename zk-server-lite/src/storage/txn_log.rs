@@ -273,7 +273,7 @@ impl TxnLog {
                 let path = self.dir.join(names::UNBORN_LOG);
                 let file = self
                     .disk
-                    .create(&path, false)
+                    .create(&path)
                     .map_err(StorageError::io("create", &path))?;
                 (path, file, 0)
             }

@@ -212,9 +212,9 @@ impl Disk for FailingDisk {
         self.memory.create_dir(dir)
     }
 
-    fn create(&self, path: &Path, private: bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.shared.check(Role::of(path), Call::Create)?;
-        Ok(self.wrap(path, self.memory.create(path, private)?))
+        Ok(self.wrap(path, self.memory.create(path)?))
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn DiskFile>> {

@@ -338,8 +338,8 @@ impl Disk for Unforced {
         self.disk.create_dir(dir)
     }
 
-    fn create(&self, path: &Path, private: bool) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.file(self.disk.create(path, private)?))
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.file(self.disk.create(path)?))
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn DiskFile>> {
