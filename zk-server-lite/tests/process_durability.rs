@@ -571,3 +571,119 @@ fn a_server_starts_again_while_the_program_starts_processes() {
         is_over.store(true, Ordering::Relaxed);
     });
 }
+
+#[test]
+fn data_dir_option_binds_to_loopback_unless_bind_is_given() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
+    for (bind, is_public) in [(&[][..], false), (&["--bind", "0.0.0.0"], true)] {
+        let mut command = Command::new(BINARY);
+        command.args(bind).args(["--port", "0", "--data-dir"]);
+        command.arg(dir.path().join("new"));
+        let addr = launch(&mut server, command);
+        assert_eq!(addr.ip().is_unspecified(), is_public, "{addr}");
+        assert_eq!(addr.ip().is_loopback(), !is_public, "{addr}");
+    }
+}
+
+#[test]
+fn unenforceable_restriction_exits_with_status_2_and_names_the_line() {
+    let dir = tempfile::tempdir().unwrap();
+    for key in ["sessionRequireClientSASLAuth", "enforce.auth.enabled"] {
+        let (mut server, command) = prepare(dir.path(), &format!("{key}=true"));
+        let config = std::fs::read_to_string(server.write_config().unwrap()).unwrap();
+        let line = config.lines().position(|line| line.starts_with(key));
+        server.spawn(command).unwrap();
+        wait_until("the server exits", || {
+            assert!(!server.log().contains("ready on"), "{}", server.log());
+            server.exit_status().is_some()
+        });
+        assert_eq!(server.wait().code(), Some(2));
+        let expected = format!("line {}: {key}", line.unwrap() + 1);
+        assert!(server.log().contains(&expected), "{}", server.log());
+    }
+}
+
+/// Starts the only member of an ensemble, logging at every level.
+fn start_member(dir: &Path, more: &str) -> Server {
+    let options = Options::default().with_lines("initLimit=10\nsyncLimit=5");
+    let options = options.set("standaloneEnabled", false).with_lines(more);
+    let cluster = testkit::process::Cluster::new(&options, dir, 1, 0);
+    let mut server = cluster.unwrap().members.remove(0);
+    let mut command = server.command(&Program::Ours(BINARY.into())).unwrap();
+    command.env("RUST_LOG", "trace");
+    server.spawn(command).unwrap();
+    server.wait_until_serving().unwrap();
+    server
+}
+
+#[test]
+fn member_without_session_secret_warns_of_hijacking() {
+    let secret = "zkServerLite.sessionSecret=0123456789abcdef";
+    for (more, warns) in [("", true), (secret, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = start_member(dir.path(), more).log();
+        let is_warning = |line: &str| line.contains("WARN") && line.contains("hijack");
+        assert_eq!(log.lines().any(is_warning), warns, "{log}");
+    }
+}
+
+#[test]
+fn cve_2026_24308_secret_settings_reach_neither_the_log_nor_admin_replies() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_member(
+        dir.path(),
+        "ssl.keyStore.password=\"hunter2\"\n\
+         ssl.quorum.trustStore.password=$hunter2\n\
+         mistyped.pasword=hunter2 # comment\n\
+         zkServerLite.sessionSecret='hunter2-hunter2-hunter2'\n\
+         DigestAuthenticationProvider.superDigest=\"super:hunter2\"",
+    );
+    let words = ["conf", "envi", "mntr", "stat", "cons", "dump"];
+    let replies = words.map(|word| raw::four_letter(server.addr(), word).unwrap());
+    let log = server.log();
+    assert!(log.contains("sessionSecret: the quotes are part"), "{log}");
+    for text in replies.iter().chain([&log]) {
+        assert!(!text.contains("hunter2"), "{text}");
+    }
+}
+
+#[test]
+fn cve_2026_84501_auth_packets_cannot_forge_log_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_member(dir.path(), "");
+    for scheme in ["digest", "ensemble", "x\nforged"] {
+        let (mut client, _) = RawConnection::session(server.addr(), 10_000).unwrap();
+        let auth = zk_proto::session::AuthPacket {
+            auth_type: 0,
+            scheme: scheme.into(),
+            auth: bytes::Bytes::from_static(b"bob\r\nforged:hunter2").into(),
+        };
+        let auth = raw::request(Xid::AUTH, OpCode::AUTH, &auth);
+        client.send_bytes(&auth).unwrap();
+        assert!(client.reply().is_some());
+    }
+    wait_until("both refusals are logged", || {
+        server.log().matches("was refused").count() == 2
+    });
+    let log = server.log();
+    assert!(!log.contains("forged") && !log.contains("hunter2"), "{log}");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn mntr_reports_the_file_descriptors_of_the_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_limited(dir.path(), "ulimit -n 123", "4lw.commands.whitelist=mntr");
+    let figure = |key: &str| -> usize {
+        let reply = raw::four_letter(server.addr(), "mntr").unwrap();
+        let value = reply.lines().find_map(|line| line.strip_prefix(key));
+        value.unwrap().trim().parse().unwrap()
+    };
+    assert_eq!(figure("zk_max_file_descriptor_count"), 123);
+    let before = figure("zk_open_file_descriptor_count");
+    let _open = [(); 20].map(|()| RawConnection::open(server.addr()).unwrap());
+    wait_until("the connections are counted", || {
+        figure("zk_open_file_descriptor_count") >= before + 15
+    });
+}

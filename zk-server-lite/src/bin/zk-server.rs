@@ -4,7 +4,7 @@
 //! line or configuration.
 
 use std::io::Write;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ use zk_server_lite::{ZkServer, ZkServerBuilder};
 /// A server that speaks Apache ZooKeeper's client protocol and disk formats.
 ///
 /// To try it, name a directory for its data: `zk-server --data-dir zk-data`. All else is then as in a configuration file that says no
-/// more than that and the port.
+/// more than that and the port, except that it listens on the loopback address only.
 ///
 /// Takes ZooKeeper's own configuration file and stays in the foreground, as `zkServer.sh start-foreground` does. What Apache
 /// ZooKeeper takes only as a JVM property `zookeeper.X` is taken as the key `X` of the file. Keys of features that this
@@ -33,14 +33,23 @@ use zk_server_lite::{ZkServer, ZkServerBuilder};
 #[command(name = "zk-server", version)]
 struct Arguments {
     /// The configuration file.
-    #[arg(value_name = "zoo.cfg", conflicts_with_all = ["data_dir", "port"])]
+    #[arg(value_name = "zoo.cfg", conflicts_with_all = ["data_dir", "port", "bind"])]
     config: Option<PathBuf>,
 
     /// Where to keep the data, in place of a configuration file. The directory is created if it does not exist.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// The port for clients, on all addresses of this machine; 0 takes any free one.
+    /// The address to listen on. 0.0.0.0 admits every host that can reach this one.
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        default_value = "127.0.0.1",
+        requires = "data_dir"
+    )]
+    bind: IpAddr,
+
+    /// The port for clients; 0 takes any free one.
     #[arg(
         long,
         value_name = "PORT",
@@ -56,7 +65,7 @@ impl Arguments {
         if let Some(dir) = self.data_dir {
             let mut config = ServerConfig::default();
             config.data_dir = Some(dir);
-            config.client_address = Some((Ipv4Addr::UNSPECIFIED, self.port).into());
+            config.client_address = Some((self.bind, self.port).into());
             return Ok(config);
         }
         let Some(path) = self.config else {
