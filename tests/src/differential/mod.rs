@@ -96,6 +96,11 @@ pub const DIFFERENCES: &[(&str, &str)] = &[
          no setACL in a pipeline",
     ),
     (
+        "setWatches-unreadable",
+        "Java replays events for nodes that the client may not read (CVE-2026-59739), ours does not; setWatches names no \
+         node that can deny READ",
+    ),
+    (
         "auth-order",
         "Java keeps a connection's identities in a hash set; entries that one `auth` entry became are compared in any order",
     ),

@@ -27,10 +27,22 @@ fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Halted> 
     })
 }
 
+/// Escapes control characters. Watched paths are not validated, so one could forge lines.
+fn escaped(path: &str) -> String {
+    let mut text = String::with_capacity(path.len());
+    for char in path.chars() {
+        match char.is_control() {
+            true => text.extend(char.escape_default()),
+            false => text.push(char),
+        }
+    }
+    text
+}
+
 pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
     let mut by_path: BTreeMap<String, Vec<SessionId>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
-        by_path.entry(path).or_default().push(session);
+        by_path.entry(escaped(&path)).or_default().push(session);
     }
     let mut text = String::new();
     for (path, sessions) in by_path {
@@ -46,7 +58,10 @@ pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
 pub(super) fn wchc(shared: &Shared) -> Result<String, Halted> {
     let mut by_session: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
-        by_session.entry(session).or_default().insert(path);
+        by_session
+            .entry(session)
+            .or_default()
+            .insert(escaped(&path));
     }
     let mut text = String::new();
     for (session, paths) in by_session {

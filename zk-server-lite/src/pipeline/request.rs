@@ -75,6 +75,18 @@ impl Engine {
                     close: None,
                 },
             ),
+            // Never forwarded: an Apache ZooKeeper 3.9 leader would execute it without checking
+            // any ACL (CVE-2026-79993).
+            OpCode::DELETE_CONTAINER if !is_alone => replica.answer_in_turn(
+                conn,
+                Answer {
+                    xid: header.xid,
+                    zxid: None,
+                    err: ErrorCode::BAD_ARGUMENTS,
+                    body: &[],
+                    close: None,
+                },
+            ),
             OpCode::SYNC if !is_alone => {
                 self.ask(conn, session, header, &reader.rest(), now);
             }

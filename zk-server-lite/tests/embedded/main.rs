@@ -10,4 +10,5 @@ mod hostile;
 mod port;
 mod purge;
 mod restart;
+mod security;
 mod words;

@@ -6,6 +6,7 @@ mod any_log;
 mod basic;
 mod bounds;
 mod checks;
+mod cves;
 mod digests;
 mod flow;
 mod followers;

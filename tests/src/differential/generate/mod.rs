@@ -3,8 +3,8 @@
 //!
 //! | below | what happens there |
 //! |---|---|
-//! | `/o` | everything; against 3.8.0 everyone may read |
-//! | `/l` | ACLs that deny READ, so against 3.8.0 no exists (see `DEVIATIONS_38`) |
+//! | `/o` | everything; everyone may read |
+//! | `/l` | ACLs that deny READ, so no setWatches, and against 3.8.0 no exists (see `DEVIATIONS_38`) |
 //! | `/q` | a quota; never in a pipeline, where Java compares against a state that depends on its threads |
 //! | `/zookeeper`, invalid paths | refusals |
 //!

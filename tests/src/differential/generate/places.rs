@@ -157,7 +157,8 @@ impl Maker {
         }
         let count = self.rng.usize(1..4);
         let mut list: Vec<Acl> = (0..count).map(|_| self.acl_entry()).collect();
-        if self.rules.peer == Peer::V38 && !is_locked(path) {
+        // exists-unreadable, setWatches-unreadable
+        if !is_locked(path) {
             let at = self.rng.usize(..=list.len());
             list.insert(at, Acl::read_unsafe());
         }
@@ -205,7 +206,7 @@ impl Maker {
 }
 
 /// Whether READ may be denied at the path.
-fn is_locked(path: &str) -> bool {
+pub(super) fn is_locked(path: &str) -> bool {
     path == "/l" || path.starts_with("/l/")
 }
 /// Which kind of watch a path is used for against 3.8.0.

@@ -8,7 +8,7 @@ use zk_proto::session::{
 use zk_proto::{OpCode, Zxid};
 
 use super::Maker;
-use super::places::Style;
+use super::places::{Style, is_locked};
 use crate::differential::Peer;
 use crate::differential::step::{Op, Seen};
 
@@ -64,11 +64,10 @@ impl Maker {
     pub(super) fn set_watches(&mut self) -> Op {
         let list = |maker: &mut Self, style: Style| {
             let count = maker.rng.usize(..3);
-            Some(
-                (0..count)
-                    .map(|_| maker.styled_path(style).into())
-                    .collect::<Vec<Ustring<'static>>>(),
-            )
+            let paths = (0..count).map(|_| maker.styled_path(style));
+            // setWatches-unreadable
+            let readable = paths.filter(|path| style != Style::OneShot || !is_locked(path));
+            Some(readable.map(Ustring::from).collect::<Vec<_>>())
         };
         let data_watches = list(self, Style::OneShot);
         let exist_watches = list(self, Style::OneShot);

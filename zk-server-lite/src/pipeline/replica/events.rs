@@ -54,7 +54,7 @@ impl Notification {
 #[derive(Debug, Clone, Copy)]
 struct Event<'a> {
     path: &'a str,
-    /// The access list of the node; `None` if everybody may know of the event.
+    /// The access list of the node; `None` for a missed event, which was checked before.
     acl: Option<&'a [Acl]>,
     frame: &'a [u8],
 }
@@ -154,7 +154,7 @@ impl Replica {
         });
     }
 
-    /// Tells a connection what it has missed, whatever its rights are, as in ZooKeeper.
+    /// Sends an event that the client missed while disconnected. The caller checks the ACL.
     pub(crate) fn tell_missed(&mut self, conn: ConnId, event_type: EventType, path: &str) {
         let frame = encode(event_type, path, Zxid(-1));
         let event = Event {

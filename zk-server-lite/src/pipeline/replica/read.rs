@@ -227,7 +227,7 @@ impl Replica {
         Ok((path, id))
     }
 
-    fn may(&mut self, conn: ConnId, id: NodeId, needed: Perms) -> Result<(), ErrorCode> {
+    pub(super) fn may(&mut self, conn: ConnId, id: NodeId, needed: Perms) -> Result<(), ErrorCode> {
         let acl = self.tree.node(id).acl();
         if self.config.skip_acl || acl == AclId::OPEN {
             return Ok(());

@@ -7,13 +7,13 @@ use zk_proto::session::{
     AddWatchMode, AddWatchRequest, ErrorResponse, EventType, ReplyHeader, RequestHeader,
     WatcherType, WatcherTypeRequest,
 };
-use zk_proto::{DecodeError, ErrorCode, OpCode, Xid};
+use zk_proto::{DecodeError, ErrorCode, OpCode, Perms, Xid};
 
 use super::Replica;
 use super::conn::Item;
 use super::read::body;
 use super::reply::Nothing;
-use crate::pipeline::ConnId;
+use crate::pipeline::{Budget, ConnId};
 use crate::tree::watches::{Modes, Table};
 
 impl Replica {
@@ -130,6 +130,7 @@ impl Replica {
     fn register_some(&mut self, conn: ConnId, registration: &mut Registration) -> bool {
         let rest = registration.paths.clone();
         let mut reader = Reader::new(&rest, "SetWatches");
+        let budget = Budget::new(self.work);
         for _ in 0..PATHS_AT_ONCE {
             // It was read to its end before.
             let Ok(Some((list, path))) = registration.next(&mut reader) else {
@@ -145,13 +146,18 @@ impl Replica {
             if let Some(path) = path.as_str() {
                 self.register_path(conn, list, path, registration.since);
             }
+            // Each path can cost the check of a long ACL.
+            if budget.is_spent(self.work) {
+                break;
+            }
         }
         registration.paths = reader.rest();
         false
     }
 
     fn register_path(&mut self, conn: ConnId, list: List, path: &str, since: i64) {
-        let node = self.tree.find(path).map(|id| &self.tree.node(id).stat);
+        let found = self.tree.find(path);
+        let node = found.map(|id| &self.tree.node(id).stat);
         let changed = |zxid: i64, event| (zxid > since).then_some(event);
         let missed = match (list, node) {
             (List::Persistent | List::Recursive, _) => {
@@ -167,9 +173,13 @@ impl Replica {
             List::Child => Table::Child,
             _ => Table::Data,
         };
-        match missed {
-            Some(event) => self.tell_missed(conn, event, path),
-            None => self.watches.add(conn, table, path, Modes::STANDARD),
+        let Some(event) = missed else {
+            return self.watches.add(conn, table, path, Modes::STANDARD);
+        };
+        // As with a live event, the watch is used up even if the client may not see it
+        // (CVE-2026-59739). A missing node has no ACL, and `exists` reveals its absence anyway.
+        if found.is_none_or(|id| self.may(conn, id, Perms::READ).is_ok()) {
+            self.tell_missed(conn, event, path);
         }
     }
 }

@@ -1,0 +1,207 @@
+//! Secrets in `Debug` output, file modes, and the CVEs that need a whole server.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use bytes::Bytes;
+use testkit::raw::{self, RawConnection, four_letter};
+use testkit::wait::wait_until;
+use zk_proto::session::{AuthPacket, SetWatches};
+use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
+use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer, ZkServerBuilder, zoo_cfg};
+
+/// The hash of `super:hunter2`.
+const SUPER_HASH: &str = "V1o6/gHR24bI2f+NOZanWPgr+eg=";
+
+fn session(server: &ZkServer) -> RawConnection {
+    let session = RawConnection::session(server.addr().unwrap(), 10_000);
+    session.unwrap().0
+}
+
+fn watch_missing(client: &mut RawConnection, paths: impl Iterator<Item = String>) {
+    let request = SetWatches {
+        relative_zxid: Zxid(0),
+        data_watches: None,
+        exist_watches: Some(paths.map(Into::into).collect()),
+        child_watches: None,
+    };
+    let reply = client.call(OpCode::SET_WATCHES, &request).unwrap();
+    assert_eq!(reply.header.err, ErrorCode::OK);
+}
+
+#[tokio::test]
+async fn debug_output_has_no_secrets_or_node_data() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("myid"), "1").unwrap();
+    let reading = zoo_cfg::parse(&format!(
+        "dataDir={}\nclientPort=0\ninitLimit=5\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\n\
+         zkServerLite.sessionSecret=hunter2-hunter2-hunter2\n\
+         DigestAuthenticationProvider.superDigest=super:{SUPER_HASH}",
+        dir.path().display()
+    ));
+    assert!(reading.config.is_ok());
+    let builder = ZkServer::builder().super_digest(format!("super:{SUPER_HASH}"));
+    let mut shown = vec![format!("{reading:?}"), format!("{builder:?}")];
+
+    let server = builder.start().await.unwrap();
+    let mut client = session(&server);
+    let auth = AuthPacket {
+        auth_type: 0,
+        scheme: "digest".into(),
+        auth: Bytes::from_static(b"super:hunter2").into(),
+    };
+    let auth = raw::request(Xid::AUTH, OpCode::AUTH, &auth);
+    client.send_bytes(&auth).unwrap();
+    assert_eq!(client.reply().unwrap().header.err, ErrorCode::OK);
+    assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
+    shown.push(format!("{server:?}"));
+    shown.push(format!("{:?}", server.stop().await));
+
+    let ensemble = ZkEnsemble::start(1).await.unwrap();
+    let mut client = session(ensemble.member(0).unwrap());
+    assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
+    shown.push(format!("{ensemble:?}"));
+    for text in shown {
+        // The last two are a byte array under a field of that name, and "hunter2" as numbers.
+        for secret in ["hunter2", SUPER_HASH, "secret: Some([", "104, 117, 110"] {
+            assert!(!text.contains(secret), "{secret} in {text:.2000}");
+        }
+    }
+}
+
+/// Asserts the mode of `path` and of everything below it, and returns the names of the files.
+fn assert_private(path: &Path) -> Vec<String> {
+    let metadata = fs::metadata(path).unwrap();
+    let mode = format!("{:o}", metadata.permissions().mode() & 0o777);
+    if metadata.is_file() {
+        assert_eq!(mode, "600", "{}", path.display());
+        return vec![path.file_name().unwrap().to_str().unwrap().to_owned()];
+    }
+    assert_eq!(mode, "700", "{}", path.display());
+    let entries = fs::read_dir(path).unwrap();
+    let below = entries.flat_map(|entry| assert_private(&entry.unwrap().path()));
+    below.collect()
+}
+
+#[tokio::test]
+async fn new_directories_and_files_are_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("new");
+    let small = |config: &mut ServerConfig| (config.pre_alloc_kb, config.snap_count) = (4, 4);
+    let server = ZkServer::builder().data_dir(root.join("data"));
+    let server = server.data_log_dir(root.join("logs")).configure(small);
+    let server = server.start().await.unwrap();
+    let ensemble = ZkEnsemble::builder().members(1).configure(small);
+    let mut ensemble = ensemble.data_dir(root.join("zk")).start().await.unwrap();
+    for server in [&server, ensemble.member(0).unwrap()] {
+        let mut client = session(server);
+        for _ in 0..20 {
+            assert_eq!(client.create("/n", &[7; 1000], 2), ErrorCode::OK);
+        }
+    }
+    server.stop().await;
+    ensemble.kill(0).await;
+    let names = assert_private(&root).join(" ");
+    for kind in ["log.", "snapshot.", "Epoch", "session-secret", ".lock"] {
+        assert!(names.contains(kind), "{kind} is not in {names}");
+    }
+}
+
+#[tokio::test]
+async fn cve_2017_5637_watch_listings_are_disabled_by_default() {
+    let mut config = ServerConfig::default();
+    config.client_address = Some(([127, 0, 0, 1], 0).into());
+    let server = ZkServerBuilder::from_config(config).start().await.unwrap();
+    for word in ["wchp", "wchc"] {
+        let reply = four_letter(server.addr().unwrap(), word).unwrap();
+        assert!(reply.contains("not in the whitelist"), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn cve_2017_5637_unread_watch_listings_do_not_stall_other_clients() {
+    let server = ZkServer::start().await.unwrap();
+    let (addr, mut client) = (server.addr().unwrap(), session(&server));
+    // Each listing has 8 MB, which is more than the socket buffers hold.
+    for batch in 0..10 {
+        let paths = (0..100).map(|number| format!("/{batch}-{number:08000}"));
+        watch_missing(&mut client, paths);
+    }
+    let _unread = ["wchp", "wchc"].map(|word| {
+        let mut reader = RawConnection::open(addr).unwrap();
+        reader.send_bytes(word.as_bytes()).unwrap();
+        wait_until("the listing starts", || !reader.is_silent().unwrap());
+        reader
+    });
+    assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
+    let mntr = four_letter(addr, "mntr").unwrap();
+    assert!(mntr.contains("zk_watch_count\t1000\n"), "{mntr}");
+}
+
+#[tokio::test]
+async fn watched_paths_cannot_forge_lines_in_listings() {
+    let server = ZkServer::start().await.unwrap();
+    let mut client = session(&server);
+    watch_missing(&mut client, ["/a\n0x1\n\t/forged".to_owned()].into_iter());
+    for word in ["wchp", "wchc"] {
+        let reply = four_letter(server.addr().unwrap(), word).unwrap();
+        assert_eq!(reply.trim_end().lines().count(), 2, "{reply}");
+        assert!(reply.contains(r"/a\n0x1\n\t/forged"), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn cve_2026_100300_quota_nodes_stop_neither_the_server_nor_its_restart() {
+    let overflow = format!("count={0},bytes={0},countHardLimit={0}", i64::MAX);
+    let negative = format!("count={0},bytes={0},byteHardLimit={0}", i64::MIN);
+    let texts = [
+        &b""[..],
+        b"=,=;count",
+        b"count=x,bytes=1e99",
+        b"\xff\xfe\0",
+        overflow.as_bytes(),
+        negative.as_bytes(),
+    ];
+    // What follows `/zookeeper/quota`, parents first. The last two are not below it.
+    let subjects = [
+        "",
+        "/a",
+        "/missing",
+        "/zookeeper_limits",
+        "/a/zookeeper_stats",
+        "/zookeeper",
+        "/zookeeper/quota",
+        "s",
+        "s/a",
+    ];
+    // The restart either replays the log or loads a snapshot.
+    for snap_count in [100_000, 10] {
+        let dir = tempfile::tempdir().unwrap();
+        let builder = ZkServer::builder().data_dir(dir.path()).force_sync(false);
+        let builder = builder.configure(|config| {
+            config.enforce_quota = true;
+            config.snap_count = snap_count;
+        });
+        let mut server = builder.start().await.unwrap();
+        assert_eq!(session(&server).create("/a", b"", 0), ErrorCode::OK);
+        for text in texts {
+            let mut client = session(&server);
+            for subject in subjects {
+                let parent = format!("/zookeeper/quota{subject}");
+                client.create(&parent, text, 0);
+                for name in ["zookeeper_limits", "zookeeper_stats"] {
+                    let path = format!("{parent}/{name}");
+                    client.delete(&path);
+                    client.create(&path, text, 0);
+                    assert_eq!(client.set(&path, text), ErrorCode::OK, "{path}");
+                }
+            }
+            assert_eq!(client.create("/a/n", b"data", 2), ErrorCode::OK);
+            let stopped = server.stop().await;
+            assert_eq!(stopped.failure(), None);
+            server = stopped.restart().await.unwrap();
+        }
+        assert!(session(&server).get("/a/n0000000005").is_some());
+    }
+}

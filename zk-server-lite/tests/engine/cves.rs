@@ -1,0 +1,328 @@
+//! Regression tests for the CVEs of Apache ZooKeeper that concern request processing.
+
+use bytes::Bytes;
+use zk_proto::jute::Ustring;
+use zk_proto::session::*;
+use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Zxid};
+use zk_server_lite::pipeline::{CloseReason, EngineConfig};
+
+use crate::support::{Client, Harness, Raw, Received, config, create, response};
+
+const BOB: &str = "bob:ikIaKsbtGweaHnb/jKn7OHqbunM=";
+
+/// Returns a standalone server and the leader of an ensemble.
+fn servers() -> [Harness; 2] {
+    [Harness::new(config()), Harness::leader(config())]
+}
+
+fn connect_as_bob(harness: &mut Harness) -> Client {
+    let mut client = harness.connect();
+    let auth = AuthPacket {
+        auth_type: 0,
+        scheme: "digest".into(),
+        auth: Bytes::from_static(b"bob:pw").into(),
+    };
+    ok(harness, &mut client, OpCode::AUTH, &Request::Auth(auth));
+    client
+}
+
+/// Returns an ACL that gives Bob every permission, and everyone else `others`.
+fn owned_by_bob(others: Perms) -> Option<Vec<Acl>> {
+    let entry = |perms, id| Acl { perms, id };
+    Some(vec![
+        entry(Perms::ALL, Id::new("digest", BOB)),
+        entry(others, Id::anyone()),
+    ])
+}
+
+fn create_owned(path: &str, others: Perms, flags: i32) -> CreateRequest<'_> {
+    CreateRequest {
+        path: path.into(),
+        data: None,
+        acl: owned_by_bob(others),
+        flags,
+    }
+}
+
+fn set_data(path: &str) -> SetDataRequest<'_> {
+    SetDataRequest {
+        path: path.into(),
+        data: None,
+        version: -1,
+    }
+}
+
+fn delete(path: &str) -> DeleteRequest<'_> {
+    DeleteRequest {
+        path: path.into(),
+        version: -1,
+    }
+}
+
+fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
+    PathWatchRequest {
+        path: path.into(),
+        watch,
+    }
+}
+
+fn lock_down(path: &str) -> SetAclRequest<'_> {
+    SetAclRequest {
+        path: path.into(),
+        acl: owned_by_bob(Perms(0)),
+        version: -1,
+    }
+}
+
+#[track_caller]
+fn ok(harness: &mut Harness, client: &mut Client, op: OpCode, body: &impl zk_proto::jute::Encode) {
+    assert_eq!(harness.code(client, op, body), ErrorCode::OK, "{op:?}");
+}
+
+#[test]
+fn cve_2019_0201_get_acl_needs_read_or_admin_and_masks_hashes_without_admin() {
+    for mut harness in servers() {
+        let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
+        let neither = Perms::WRITE | Perms::CREATE | Perms::DELETE;
+        for (path, others, expected) in [
+            ("/neither", neither, Err(ErrorCode::NO_AUTH)),
+            ("/read", Perms::READ, Ok("bob:x".to_owned())),
+            ("/admin", Perms::ADMIN, Ok(BOB.to_owned())),
+        ] {
+            let request = create_owned(path, others, 0);
+            ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+            let request = PathRequest { path: path.into() };
+            let (_, header, body) = harness.call(&mut anonymous, OpCode::GET_ACL, &request);
+            let shown = match header.err {
+                ErrorCode::OK => response(OpCode::GET_ACL, &body, |response| match response {
+                    Response::Acl(reply) => Ok(reply.acl.unwrap()[0].id.id.to_string()),
+                    other => panic!("{other:?}"),
+                }),
+                code => Err(code),
+            };
+            assert_eq!(shown, expected, "{path}");
+        }
+    }
+}
+
+#[test]
+fn cve_2024_23944_watch_events_need_read_on_their_node() {
+    // Events for more than eight connections are queued instead of sent at once.
+    for (mut harness, count) in [1, 20].into_iter().flat_map(|n| servers().map(|s| (s, n))) {
+        let mut bob = connect_as_bob(&mut harness);
+        ok(&mut harness, &mut bob, OpCode::CREATE, &create("/p", "", 0));
+        let mut watchers: Vec<_> = (0..count).map(|_| harness.connect()).collect();
+        for watcher in &mut watchers {
+            for op in [OpCode::GET_DATA, OpCode::GET_CHILDREN] {
+                ok(&mut harness, watcher, op, &read("/p", true));
+            }
+            harness.code(watcher, OpCode::EXISTS, &read("/p/a", true));
+            for (path, mode) in [
+                ("/p", AddWatchMode::PERSISTENT_RECURSIVE),
+                ("/p/e", AddWatchMode::PERSISTENT),
+            ] {
+                let path = path.into();
+                let request = AddWatchRequest { path, mode };
+                ok(&mut harness, watcher, OpCode::ADD_WATCH, &request);
+            }
+        }
+        ok(&mut harness, &mut bob, OpCode::SET_ACL, &lock_down("/p"));
+        ok(&mut harness, &mut bob, OpCode::SET_DATA, &set_data("/p"));
+        for (path, flags) in [("/p/a", 0), ("/p/e", 1)] {
+            let request = create_owned(path, Perms::WRITE, flags);
+            ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+        }
+        ok(&mut harness, &mut bob, OpCode::DELETE, &delete("/p/a"));
+        let readable = create("/p/open", "", 0);
+        ok(&mut harness, &mut bob, OpCode::CREATE, &readable);
+        ok(&mut harness, &mut bob, OpCode::CLOSE_SESSION, &Raw(vec![]));
+        for watcher in &mut watchers {
+            let received = harness.received(watcher);
+            assert!(
+                matches!(&received[..], [Received::Event(1, path, _)] if path == "/p/open"),
+                "{received:?}"
+            );
+        }
+    }
+}
+
+/// Watches `path` in all three one-shot lists as of zxid 0, and returns the types of the events.
+fn replayed(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) -> Vec<i32> {
+    let list = || Some(vec![Ustring::from(path)]);
+    let request = match op {
+        OpCode::SET_WATCHES => Request::SetWatches(SetWatches {
+            relative_zxid: Zxid(0),
+            data_watches: list(),
+            exist_watches: list(),
+            child_watches: list(),
+        }),
+        _ => Request::SetWatches2(SetWatches2 {
+            relative_zxid: Zxid(0),
+            data_watches: list(),
+            exist_watches: list(),
+            child_watches: list(),
+            persistent_watches: list(),
+            persistent_recursive_watches: list(),
+        }),
+    };
+    let (events, header, _) = harness.call(client, op, &request);
+    assert_eq!(header.err, ErrorCode::OK);
+    events.into_iter().map(|(kind, _)| kind).collect()
+}
+
+#[test]
+fn cve_2026_59739_events_replayed_by_set_watches_need_read() {
+    let skipping = Harness::new(EngineConfig {
+        skip_acl: true,
+        ..config()
+    });
+    let [standalone, leader] = servers();
+    let all = vec![3, 1, 4];
+    for (mut harness, expected) in [(standalone, vec![]), (leader, vec![]), (skipping, all)] {
+        let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
+        let request = create_owned("/secret", Perms::WRITE | Perms::ADMIN, 0);
+        ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+        for op in [OpCode::SET_WATCHES, OpCode::SET_WATCHES2] {
+            let mut replay = |client, path| replayed(&mut harness, client, op, path);
+            assert_eq!(replay(&mut bob, "/secret"), [3, 1, 4]);
+            assert_eq!(replay(&mut anonymous, "/secret"), expected);
+        }
+        // A missing node has no ACL, and `exists` reveals its absence to everyone.
+        let events = replayed(&mut harness, &mut anonymous, OpCode::SET_WATCHES, "/gone");
+        assert_eq!(events, [2, 2]);
+    }
+}
+
+#[test]
+fn set_watches_yields_between_checks_of_a_long_acl() {
+    let mut harness = Harness::new(config());
+    let mut client = harness.connect();
+    let entry = |number| Acl {
+        perms: Perms::READ,
+        id: Id::new("digest", format!("user{number}:hash")),
+    };
+    let request = CreateRequest {
+        acl: Some((0..20_000).map(entry).collect()),
+        ..create_owned("/a", Perms(0), 0)
+    };
+    ok(&mut harness, &mut client, OpCode::CREATE, &request);
+    let request = SetWatches {
+        relative_zxid: Zxid(0),
+        data_watches: Some(vec!["/a".into(); 20]),
+        exist_watches: None,
+        child_watches: None,
+    };
+    let before = harness.engine.work();
+    harness.send(&mut client, OpCode::SET_WATCHES, &request);
+    let work = harness.engine.work().since(before);
+    assert!(work.items < 3000, "{work:?}");
+    harness.commit();
+    let received = harness.received(&mut client);
+    assert!(
+        matches!(received[..], [Received::Reply(..)]),
+        "{received:?}"
+    );
+}
+
+#[test]
+fn cve_2026_79993_internal_opcodes_are_refused() {
+    for mut harness in servers() {
+        let mut client = harness.connect();
+        ok(
+            &mut harness,
+            &mut client,
+            OpCode::CREATE,
+            &create("/a", "", 0),
+        );
+        let request = PathRequest { path: "/a".into() };
+        let code = harness.code(&mut client, OpCode::DELETE_CONTAINER, &request);
+        assert_eq!(code, ErrorCode::BAD_ARGUMENTS);
+        assert!(harness.engine.tree().find("/a").is_some());
+        for op in [OpCode::CREATE_SESSION, OpCode::ERROR] {
+            let mut client = harness.connect();
+            let logged = harness.log.len();
+            let code = harness.code(&mut client, op, &Raw(vec![0, 0, 16, 0]));
+            assert_eq!(code, ErrorCode::UNIMPLEMENTED, "{op:?}");
+            assert_eq!(harness.closed(&client), Some(CloseReason::UnknownOperation));
+            assert_eq!(harness.log.len(), logged);
+        }
+    }
+}
+
+/// An Apache ZooKeeper 3.9 leader would execute it without checking any ACL.
+#[test]
+fn cve_2026_79993_members_do_not_forward_delete_container() {
+    let mut harness = Harness::leader(config());
+    let mut client = harness.connect();
+    let logged = harness.log.len();
+    let request = PathRequest { path: "/a".into() };
+    let code = harness.code(&mut client, OpCode::DELETE_CONTAINER, &request);
+    assert_eq!(code, ErrorCode::BAD_ARGUMENTS);
+    // Every request that reaches the leader becomes a transaction, even a refused one.
+    assert_eq!(harness.log.len(), logged);
+}
+
+#[test]
+fn cve_2026_100235_requests_are_authorised_against_pending_acl_changes() {
+    for mut harness in servers() {
+        let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
+        for path in ["/p", "/p/child"] {
+            ok(&mut harness, &mut bob, OpCode::CREATE, &create(path, "", 0));
+        }
+        // Nothing commits until all of these have been prepared.
+        harness.send(&mut bob, OpCode::SET_ACL, &lock_down("/p"));
+        harness.send(&mut bob, OpCode::CREATE, &create_owned("/q", Perms(0), 0));
+        let check = CheckVersionRequest {
+            path: "/p".into(),
+            version: -1,
+        };
+        let ops = vec![MultiOp::Check(check)];
+        harness.send(&mut anonymous, OpCode::MULTI, &MultiRequest { ops });
+        for path in ["/p", "/q"] {
+            harness.send(&mut anonymous, OpCode::SET_DATA, &set_data(path));
+            harness.send(&mut anonymous, OpCode::SET_ACL, &lock_down(path));
+            let child = create(&format!("{path}/new"), "", 0);
+            harness.send(&mut anonymous, OpCode::CREATE, &child);
+            harness.send(&mut anonymous, OpCode::GET_DATA, &read(path, false));
+        }
+        harness.send(&mut anonymous, OpCode::DELETE, &delete("/p/child"));
+        assert!(harness.engine.tree().find("/q").is_none());
+        harness.commit();
+        let replies = harness.received(&mut anonymous);
+        assert_eq!(replies.len(), 10);
+        let Received::Reply(_, multi) = &replies[0] else {
+            panic!("{replies:?}");
+        };
+        let results = response(OpCode::MULTI, multi, |response| match response {
+            Response::Multi(multi) => {
+                matches!(multi.results[..], [MultiResult::Error(ErrorCode::NO_AUTH)])
+            }
+            _ => false,
+        });
+        assert!(results, "{multi:?}");
+        for reply in &replies[1..] {
+            assert!(
+                matches!(reply, Received::Reply(header, _) if header.err == ErrorCode::NO_AUTH),
+                "{replies:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn cve_2026_100302_multi_read_reply_is_bounded_while_it_is_built() {
+    let mut harness = Harness::new(config());
+    let mut client = harness.connect();
+    let large = create("/a", &"x".repeat(1_000_000), 0);
+    ok(&mut harness, &mut client, OpCode::CREATE, &large);
+    let ops = vec![MultiOp::GetData(read("/a", false)); 200];
+    harness.send(&mut client, OpCode::MULTI_READ, &MultiRequest { ops });
+    // The buffer keeps the capacity that it reached before the reply was discarded.
+    let peak = harness.engine.output(client.conn).unwrap().capacity();
+    assert!(peak < 16 << 20, "{peak} bytes");
+    let received = harness.received(&mut client);
+    assert!(matches!(
+        received[..],
+        [Received::Reply(header, _)] if header.err == ErrorCode::MARSHALLING_ERROR
+    ));
+}
