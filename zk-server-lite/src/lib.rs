@@ -102,6 +102,7 @@ mod net;
 mod restore;
 mod secret;
 mod server;
+mod summary;
 
 pub use config::{
     EnsembleConfig, MemberConfig, ServerConfig, SnapshotCompression, Whitelist, zoo_cfg,

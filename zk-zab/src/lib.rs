@@ -97,4 +97,4 @@ pub use disk::{Ticket, Write};
 pub use election::{Action, Candidate, Election};
 pub use ensemble::{BadGroups, Ensemble};
 pub use history::Txn;
-pub use member::{Followers, Found, Limits, Link, Member, Output, Role};
+pub use member::{Counters, Followers, Found, Limits, Link, Member, Output, Role};

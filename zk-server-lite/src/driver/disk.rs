@@ -11,7 +11,6 @@
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Instant;
 
 use zk_proto::Zxid;
 
@@ -208,6 +207,7 @@ fn write_group(log: &mut TxnLog, group: &[Append]) -> Result<Option<Zxid>, Stora
 }
 
 fn run_log(shared: &Shared, queue: &Queue, mut log: TxnLog, mut due: Due) {
+    log.record_fsyncs(Arc::clone(&shared.metrics.fsync));
     let mut group = Vec::new();
     loop {
         let mut waiting = lock(&queue.waiting);
@@ -226,9 +226,7 @@ fn run_log(shared: &Shared, queue: &Queue, mut log: TxnLog, mut due: Due) {
         if group.is_empty() {
             break;
         }
-        let begun = Instant::now();
         let written = write_group(&mut log, &group);
-        shared.metrics.fsync.add(begun.elapsed());
         let counted = written.and_then(|last| due.count(&mut log, group.len()).map(|()| last));
         // It may have been frozen while it wrote.
         shared.faults.park_while_frozen(&shared.halt);

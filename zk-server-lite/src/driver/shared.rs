@@ -496,6 +496,27 @@ mod tests {
         )
     }
 
+    #[test]
+    fn connections_are_counted_as_local_or_remote() {
+        let shared = shared();
+        let admit = |peer: &str| {
+            let (index, alarm) = (PollerIndex(0), Arc::clone(&shared.alarm));
+            let pipe = Transport::pipe(tokio::io::duplex(1).0, alarm, index);
+            let admitted = shared.admit(peer.parse().unwrap(), index, pipe);
+            admitted.unwrap().unwrap()
+        };
+        let assert_counts = |remote, local| {
+            let text = crate::four_letter::metrics::mntr(&shared).unwrap();
+            let lines =
+                format!("remote_conn_count\t{remote}\nzk_non_mtls_local_conn_count\t{local}\n");
+            assert!(text.contains(&lines), "{text}");
+        };
+        let links = ["192.0.2.1:1", "192.0.2.2:1", "[::1]:1"].map(admit);
+        assert_counts(2, 1);
+        shared.dismiss(&links[0]).unwrap();
+        assert_counts(1, 1);
+    }
+
     /// A thread that gives the lock back and wants it again at once does not have it before one that waits.
     #[test]
     fn whoever_waits_has_the_lock_next() {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use zk_proto::Zxid;
@@ -211,6 +211,10 @@ impl Seat {
 }
 
 impl Peers {
+    pub(crate) fn id(&self) -> ServerId {
+        self.seat.id
+    }
+
     /// Takes what the engine wants to have done, while its lock is held: so the order stays.
     pub(crate) fn submit(&self, orders: &mut Vec<Order>, deadline: Option<Time>) {
         // Each lock is taken once for all orders.
@@ -274,9 +278,10 @@ impl Peers {
     /// Starts the threads.
     pub(crate) fn start(
         shared: &Arc<Shared>,
-        store: MemberStore,
+        mut store: MemberStore,
         disk: Arc<dyn Disk>,
     ) -> std::io::Result<MemberThreads> {
+        store.record_fsyncs(Arc::clone(&shared.metrics.fsync));
         let log_dir = store.log_dir().to_owned();
         let snapshots = Arc::new(Snapshots::new(
             disk,
@@ -567,7 +572,9 @@ fn do_jobs(
             Job::Rebuild => {
                 // It would remove a snapshot that is being written.
                 let _held = files.snapshots.hold();
+                let start = Instant::now();
                 let read = files.store.rebuild();
+                shared.metrics.recovery.add(start.elapsed());
                 read.map(|database| Some(PeerEvent::Rebuilt(Box::new(database))))
             }
         };

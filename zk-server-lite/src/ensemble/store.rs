@@ -16,6 +16,7 @@ use crate::storage::{
     Recovered, SnapshotWriter, StorageError, Stretches, TxnLog, length, length_behind, names,
     new_history, purge, recover, tail, truncate,
 };
+use crate::summary::Summary;
 
 /// Transactions that a member keeps in memory for others.
 const KEPT: usize = 500;
@@ -65,6 +66,7 @@ pub struct MemberStore {
     /// The log is whole from this transaction on.
     whole: Zxid,
     stretches: Stretches,
+    fsync_times: Arc<Summary>,
 }
 
 impl MemberStore {
@@ -113,6 +115,7 @@ impl MemberStore {
             group: Vec::new(),
             whole: found.whole,
             stretches: Stretches::default(),
+            fsync_times: Arc::default(),
         };
         Ok((store, database, found))
     }
@@ -200,6 +203,14 @@ impl MemberStore {
         let (database, ..) = read(&*self.disk, &self.dir, &self.options)?;
         self.begin_log()?;
         Ok(database)
+    }
+
+    /// Adds the duration of every later fsync of the log to `summary`.
+    pub(crate) fn record_fsyncs(&mut self, summary: Arc<Summary>) {
+        if let Some(log) = &mut self.log {
+            log.record_fsyncs(Arc::clone(&summary));
+        }
+        self.fsync_times = summary;
     }
 
     /// The log, for whoever counts what is in it.
@@ -304,7 +315,9 @@ impl MemberStore {
 
     fn begin_log(&mut self) -> Result<(), StorageError> {
         let dir = self.dir.log_dir().to_owned();
-        self.log = Some(TxnLog::open(Arc::clone(&self.disk), dir, self.options.log)?);
+        let mut log = TxnLog::open(Arc::clone(&self.disk), dir, self.options.log)?;
+        log.record_fsyncs(Arc::clone(&self.fsync_times));
+        self.log = Some(log);
         Ok(())
     }
 

@@ -11,10 +11,7 @@ pub(super) fn conf(shared: &Shared) -> String {
     let config = &shared.config;
     let (data, log) = directories(config);
     let port = shared.metrics.port().map_or(-1, i32::from);
-    let my_id = config
-        .ensemble
-        .as_ref()
-        .map_or(0, |ensemble| ensemble.my_id);
+    let my_id = shared.peers.as_ref().map_or(0, |peers| peers.id().0);
     let member = config.ensemble.as_ref().map(member).unwrap_or_default();
     format!(
         "clientPort={port}\nsecureClientPort=-1\ndataDir={}\ndataDirSize={}\ndataLogDir={}\ndataLogSize={}\ntickTime={}\n\

@@ -1,66 +1,29 @@
 //! The answer to `mntr`: all counters, with the names of Apache ZooKeeper. The engine counts requests and sessions; what the
 //! driver counts is kept here.
+//!
+//! Every key is measured. Those of features that this server lacks are omitted, not reported as 0.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
 
 use super::VERSION;
 use super::stats::mean;
 use crate::driver::halt::Halted;
 use crate::driver::shared::Shared;
+use crate::summary::Summary;
 
-/// A count, smallest, largest and sum: ZooKeeper's "summary".
-#[derive(Debug)]
-pub(crate) struct Summary {
-    count: AtomicU64,
-    sum: AtomicU64,
-    min: AtomicU64,
-    max: AtomicU64,
-}
-
-impl Default for Summary {
-    fn default() -> Self {
-        Self {
-            count: AtomicU64::new(0),
-            sum: AtomicU64::new(0),
-            min: AtomicU64::new(u64::MAX),
-            max: AtomicU64::new(0),
-        }
-    }
-}
-
-impl Summary {
-    pub(crate) fn add(&self, took: Duration) {
-        let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        self.count.fetch_add(1, Ordering::Relaxed);
-        self.sum.fetch_add(ms, Ordering::Relaxed);
-        self.min.fetch_min(ms, Ordering::Relaxed);
-        self.max.fetch_max(ms, Ordering::Relaxed);
-    }
-
-    fn print(&self, name: &str, text: &mut String) {
-        let (count, sum) = (
-            self.count.load(Ordering::Relaxed),
-            self.sum.load(Ordering::Relaxed),
-        );
-        let min = if count == 0 {
-            0
-        } else {
-            self.min.load(Ordering::Relaxed)
-        };
-        let average = if count == 0 {
-            0.0
-        } else {
-            sum as f64 / count as f64
-        };
-        let max = self.max.load(Ordering::Relaxed);
-        let _ = write!(
-            text,
-            "zk_avg_{name}\t{}\nzk_min_{name}\t{min}\nzk_max_{name}\t{max}\nzk_cnt_{name}\t{count}\nzk_sum_{name}\t{sum}\n",
-            mean(average)
-        );
-    }
+fn print_summary(name: &str, summary: &Summary, text: &mut String) {
+    let times = summary.get();
+    let _ = write!(
+        text,
+        "zk_avg_{name}\t{}\nzk_min_{name}\t{}\nzk_max_{name}\t{}\nzk_cnt_{name}\t{}\nzk_sum_{name}\t{}\n",
+        mean(times.mean()),
+        times.shortest(),
+        times.max,
+        times.count,
+        times.total,
+    );
 }
 
 /// What the driver counts.
@@ -70,7 +33,7 @@ pub(crate) struct Metrics {
     sessionless: AtomicU64,
     trace_mask: AtomicI64,
     port: AtomicI64,
-    pub(crate) fsync: Summary,
+    pub(crate) fsync: Arc<Summary>,
     pub(crate) snapshot: Summary,
     snapshot_errors: AtomicU64,
     pub(crate) recovery: Summary,
@@ -84,7 +47,7 @@ impl Default for Metrics {
             // ZooKeeper's default: warnings, session traces and client requests.
             trace_mask: AtomicI64::new(306),
             port: AtomicI64::new(-1),
-            fsync: Summary::default(),
+            fsync: Arc::default(),
             snapshot: Summary::default(),
             snapshot_errors: AtomicU64::new(0),
             recovery: Summary::default(),
@@ -93,6 +56,16 @@ impl Default for Metrics {
 }
 
 impl Metrics {
+    /// Resets the counters and summaries (`srst`).
+    pub(crate) fn reset(&self) {
+        for counter in [&self.rejected, &self.sessionless, &self.snapshot_errors] {
+            counter.store(0, Ordering::Relaxed);
+        }
+        for summary in [&*self.fsync, &self.snapshot, &self.recovery] {
+            summary.reset();
+        }
+    }
+
     pub(crate) fn rejected(&self) {
         self.rejected.fetch_add(1, Ordering::Relaxed);
     }
@@ -122,7 +95,7 @@ impl Metrics {
     }
 }
 
-pub(super) fn mntr(shared: &Shared) -> Result<String, Halted> {
+pub(crate) fn mntr(shared: &Shared) -> Result<String, Halted> {
     let mut text = String::new();
     let (open, max) = (open_descriptors(), max_descriptors());
     let locked = shared.lock()?;
@@ -137,19 +110,23 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, Halted> {
     };
     line("version", &VERSION);
     line("server_state", &engine.mode());
-    let peer_state = match engine.mode() {
-        "leader" => "leading - broadcast",
-        "follower" => "following - broadcast",
-        "observer" => "observing - broadcast",
-        alone => alone,
-    };
-    line("peer_state", &peer_state);
+    if let Some(quorum) = engine.quorum_counters() {
+        // A member replies only while it serves, which is the broadcast phase.
+        let peer_state = match engine.mode() {
+            "leader" => "leading - broadcast",
+            "follower" => "following - broadcast",
+            _ => "observing - broadcast",
+        };
+        line("peer_state", &peer_state);
+        line("looking_count", &quorum.elections);
+        line("diff_count", &quorum.diff_syncs);
+        line("snap_count", &quorum.snap_syncs);
+    }
     if let Some(followers) = engine.followers() {
         line("quorum_size", &followers.votes);
         line("learners", &followers.learners);
         line("synced_followers", &followers.voters);
         line("synced_observers", &followers.observers);
-        line("synced_non_voting_followers", &0);
         // Apache ZooKeeper does not count them.
         line("followers_lag", &followers.lag);
     }
@@ -158,10 +135,9 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, Halted> {
     line("avg_latency", &mean(counters.latency.mean()));
     line("min_latency", &counters.latency.shortest());
     line("max_latency", &counters.latency.max);
-    line("outstanding_requests", &engine.outstanding());
+    line("outstanding_requests", &engine.pending_requests());
     line("znode_count", &nodes);
     line("global_sessions", &engine.session_count());
-    line("local_sessions", &0);
     line("packets_sent", &counters.sent);
     line("packets_received", &counters.received);
     line("watch_count", &engine.watch_count());
@@ -184,8 +160,6 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, Halted> {
     line("last_client_response_size", &size(|(last, _, _)| last));
     line("min_client_response_size", &size(|(_, min, _)| min));
     line("max_client_response_size", &size(|(_, _, max)| max));
-    line("outstanding_tls_handshake", &0);
-    line("connection_drop_probability", &"0.0");
     line("connection_request_count", &counters.connection_requests);
     line("connection_rejected", &read(&metrics.rejected));
     line("connection_revalidate_count", &counters.revalidations);
@@ -195,16 +169,13 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, Halted> {
         &read(&metrics.sessionless),
     );
     line("digest_mismatches_count", &counters.digest_mismatches);
-    line("snap_count", &0);
-    line("diff_count", &0);
-    line("looking_count", &0);
     line("bytes_received_count", &counters.received_bytes);
     line("response_bytes", &counters.sent_bytes);
     line("snapshot_error_count", &read(&metrics.snapshot_errors));
     drop(locked);
-    metrics.fsync.print("fsynctime", &mut text);
-    metrics.snapshot.print("snapshottime", &mut text);
-    metrics.recovery.print("dbinittime", &mut text);
+    print_summary("fsynctime", &metrics.fsync, &mut text);
+    print_summary("snapshottime", &metrics.snapshot, &mut text);
+    print_summary("dbinittime", &metrics.recovery, &mut text);
     Ok(text)
 }
 
@@ -221,4 +192,30 @@ fn max_descriptors() -> Option<u64> {
         .lines()
         .find(|line| line.starts_with("Max open files"))?;
     line.split_whitespace().nth(3)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn summary_keys_follow_the_samples() {
+        let summary = Summary::default();
+        let printed = || {
+            let mut text = String::new();
+            print_summary("x", &summary, &mut text);
+            text.replace(['\t', '\n'], " ")
+        };
+        let empty = "zk_avg_x 0.0 zk_min_x 0 zk_max_x 0 zk_cnt_x 0 zk_sum_x 0 ";
+        assert_eq!(printed(), empty);
+        for ms in [8, 3] {
+            summary.add(Duration::from_millis(ms));
+        }
+        let expected = "zk_avg_x 5.5 zk_min_x 3 zk_max_x 8 zk_cnt_x 2 zk_sum_x 11 ";
+        assert_eq!(printed(), expected);
+        summary.reset();
+        assert_eq!(printed(), empty);
+    }
 }

@@ -160,7 +160,8 @@ fn answer(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, 
     let begun = Instant::now();
     let text = match word {
         Word::Ruok => "imok".to_owned(),
-        Word::Isro => "rw".to_owned(),
+        Word::Isro if shared.lock()?.engine.serves() => "rw".to_owned(),
+        Word::Isro => "null".to_owned(),
         Word::Srvr => stats::srvr(shared)?,
         Word::Stat => stats::stat(shared)?,
         Word::Cons => stats::cons(shared)?,
@@ -176,6 +177,7 @@ fn answer(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, 
         }
         Word::Srst => {
             shared.lock()?.engine.reset_counters();
+            shared.metrics.reset();
             "Server stats reset.\n".to_owned()
         }
         Word::Conf => conf::conf(shared),

@@ -49,7 +49,7 @@ fn totals(locked: &Locked, text: &mut String) {
         counters.received,
         counters.sent,
         locked.connection_count(),
-        locked.engine.outstanding(),
+        locked.engine.pending_requests(),
         locked.engine.tree().last_zxid().0,
         locked.engine.mode(),
         nodes(locked.engine.tree()).0,

@@ -107,12 +107,19 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
         sessions.entry(deadline).or_default().push(line);
     }
     let mut text = String::new();
-    put_sets(
-        "SessionTracker dump:\nSession Sets",
-        &sessions,
-        date,
-        &mut text,
-    );
+    let tracks_sessions = shared.lock()?.engine.tracks_sessions();
+    if tracks_sessions {
+        let title = "SessionTracker dump:\nSession Sets";
+        put_sets(title, &sessions, date, &mut text);
+    } else {
+        // Only the leader knows the deadlines. This is the format of Apache ZooKeeper's learners.
+        let sessions = shared.sessions()?;
+        let count = sessions.len();
+        let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({count}):");
+        for (session, timeout_ms) in sessions {
+            let _ = writeln!(text, "0x{:x}\t{timeout_ms}ms", session.0);
+        }
+    }
     let mut ephemerals: BTreeMap<SessionId, Vec<String>> = BTreeMap::new();
     let rows = shared.rows(|locked, last: Option<&(SessionId, String)>| {
         let last = last.map(|(session, path)| (*session, path.as_str()));
@@ -132,8 +139,10 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
             let _ = writeln!(text, "\t{path}");
         }
     }
-    let title = "Connections dump:\nConnections Sets";
-    put_sets(title, &connections, date, &mut text);
+    if tracks_sessions {
+        let title = "Connections dump:\nConnections Sets";
+        put_sets(title, &connections, date, &mut text);
+    }
     Ok(text)
 }
 

@@ -106,7 +106,7 @@ pub struct Counters {
     pub auth_failed: u64,
     /// Containers and TTL nodes deleted.
     pub swept: u64,
-    /// Transactions after which the tree of this member was not the leader's.
+    /// Transactions after which the tree was not the leader's, and one for a mismatch at start-up.
     pub digest_mismatches: u64,
     /// How long requests took.
     pub latency: Latency,
@@ -153,6 +153,15 @@ impl Engine {
     /// Sets the server's statistics back (`srst`).
     pub fn reset_counters(&mut self) {
         self.replica.counters = Counters::default();
+        if let Some(membership) = &mut self.membership {
+            membership.zab.reset_counters();
+        }
+    }
+
+    /// Returns the counts of elections and syncs; `None` on a standalone server.
+    #[must_use]
+    pub fn quorum_counters(&self) -> Option<zk_zab::Counters> {
+        Some(self.membership.as_ref()?.zab.counters())
     }
 
     /// Sets the statistics of connections back (`crst`): of `max` that come after `last`, or of the first. Returns the last one,
@@ -204,6 +213,22 @@ impl Engine {
         self.preparation
             .as_ref()
             .map_or(0, Preparation::outstanding)
+    }
+
+    /// Returns the requests that wait for a commit: those of all members on a leader, and those
+    /// forwarded to the leader on a follower or observer.
+    #[must_use]
+    pub fn pending_requests(&self) -> usize {
+        match (&self.preparation, &self.membership) {
+            (None, Some(membership)) => membership.load().count,
+            _ => self.outstanding(),
+        }
+    }
+
+    /// Returns whether this server tracks when sessions expire. Followers and observers do not.
+    #[must_use]
+    pub fn tracks_sessions(&self) -> bool {
+        self.preparation.is_some()
     }
 
     /// Sessions in order of id, those that come after `last` or all, with the time at which each ends; `None` for one that is

@@ -172,6 +172,7 @@ impl Engine {
     #[must_use]
     pub fn new(config: EngineConfig, mut database: Database, now: Time) -> Self {
         database.settle();
+        let has_mismatch = database.digest_mismatch().is_some();
         let Database {
             tree,
             sessions,
@@ -182,9 +183,11 @@ impl Engine {
         let session_ids = SessionIds::new(config.server_id, config.session_start, &known.collect());
         let config = Arc::new(config);
         let preparation = Preparation::new(Arc::clone(&config), &tree, &sessions, now);
+        let mut replica = Replica::new(Arc::clone(&config), tree, sessions, session_ids);
+        replica.counters.digest_mismatches = has_mismatch.into();
         Self {
-            safe: tree.last_zxid(),
-            replica: Replica::new(Arc::clone(&config), tree, sessions, session_ids),
+            safe: replica.tree.last_zxid(),
+            replica,
             preparation: Some(preparation),
             membership: None,
             looking: None,

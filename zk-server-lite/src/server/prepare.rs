@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::stopped::MemoryState;
 use crate::Secret;
@@ -101,9 +102,11 @@ pub(super) fn prepare(
     // Not from a clock, which may show the same time again: a machine without one, a restored image.
     let session_start = getrandom::u64().map_err(StartError::system("get randomness"))?;
     if let (Some(seat), Some(dir)) = (seat, config.data_dir.clone()) {
+        let start = Instant::now();
         let (store, database, zab) = seat
             .open(Arc::clone(&disk), &dir, &config, clock.now())
             .map_err(StartError::Storage)?;
+        let took = start.elapsed();
         let settings = EngineConfig {
             server_id: seat.server_id(),
             ..config.engine(seat.secret.clone(), session_start)
@@ -111,6 +114,7 @@ pub(super) fn prepare(
         let engine = Engine::join(settings, database, zab, clock.now());
         let locked = Locked::new(engine, Box::new(MemoryJournal));
         let mut shared = Shared::new(locked, alarm, clock, config);
+        shared.metrics.recovery.add(took);
         let peers = seat.take(Arc::clone(&disk));
         shared.peers = Some(peers.map_err(StartError::system("open the ports for other members"))?);
         let shared = Arc::new(shared);

@@ -14,6 +14,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::BytesMut;
 use zk_proto::Zxid;
@@ -25,6 +26,7 @@ use super::entry;
 use super::error::StorageError;
 use super::names;
 use super::preallocate::Preallocator;
+use crate::summary::Summary;
 
 /// Bytes that may be written and not forced.
 pub(crate) const UNFORCED_MAX: u64 = 1 << 20;
@@ -90,6 +92,7 @@ pub struct TxnLog {
     group: Vec<u8>,
     bytes_since_roll: u64,
     stopped: bool,
+    fsync_times: Arc<Summary>,
 }
 
 impl TxnLog {
@@ -121,7 +124,13 @@ impl TxnLog {
             group: Vec::new(),
             bytes_since_roll: 0,
             stopped: false,
+            fsync_times: Arc::default(),
         })
+    }
+
+    /// Adds the duration of every later fsync of a log file to `summary`.
+    pub(crate) fn record_fsyncs(&mut self, summary: Arc<Summary>) {
+        self.fsync_times = summary;
     }
 
     /// Writes a group of transactions, in order of their zxids, with one write (several when it is larger than 1 MiB).
@@ -287,7 +296,7 @@ impl TxnLog {
         file.write_at(&start, 0)
             .map_err(StorageError::io("append to", &unborn))?;
         if self.options.force_sync {
-            file.sync().map_err(StorageError::io("force", &unborn))?;
+            timed_sync(&*file, &self.fsync_times).map_err(StorageError::io("force", &unborn))?;
         }
         let path = self.dir.join(names::log(first));
         self.disk
@@ -317,9 +326,7 @@ impl TxnLog {
             && segment.unforced > 0
         {
             if self.options.force_sync {
-                segment
-                    .file
-                    .sync()
+                timed_sync(&*segment.file, &self.fsync_times)
                     .map_err(StorageError::io("force", &segment.path))?;
             }
             segment.unforced = 0;
@@ -339,4 +346,11 @@ impl TxnLog {
         }
         Ok(())
     }
+}
+
+fn timed_sync(file: &dyn DiskFile, times: &Summary) -> std::io::Result<()> {
+    let start = Instant::now();
+    let synced = file.sync();
+    times.add(start.elapsed());
+    synced
 }

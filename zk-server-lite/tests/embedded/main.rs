@@ -7,6 +7,7 @@ mod config;
 mod disk_faults;
 mod failing_disk;
 mod hostile;
+mod metrics;
 mod port;
 mod purge;
 mod restart;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use zk_proto::quorum::{QuorumMessage, ServerId, TouchedSession};
 use zk_proto::{SessionId, Zxid};
 
-use super::output::{Link, Output};
+use super::output::{Counters, Link, Output};
 use super::{Limits, Over};
 use crate::disk::{Disk, Ticket, Write};
 use crate::ensemble::Ensemble;
@@ -44,6 +44,7 @@ pub(super) struct Core {
     /// The leader to go back to.
     pub(super) back: Option<ServerId>,
     pub(super) links: u64,
+    pub(super) counters: Counters,
     /// Sessions that own clients have used, with their timeouts.
     pub(super) touched: BTreeMap<SessionId, i32>,
     pub(super) outputs: VecDeque<Output>,
@@ -56,6 +57,11 @@ impl Core {
     }
 
     pub(super) fn send(&mut self, link: Link, message: QuorumMessage) {
+        match message {
+            QuorumMessage::Diff(_) | QuorumMessage::Trunc(_) => self.counters.diff_syncs += 1,
+            QuorumMessage::Snap(_) => self.counters.snap_syncs += 1,
+            _ => {}
+        }
         self.outputs.push_back(Output::Send(link, message));
     }
 

@@ -73,7 +73,7 @@ use core::Core;
 use early::Early;
 use leader::Leader;
 use learner::Learner;
-pub use output::{Followers, Found, Link, Output, Role};
+pub use output::{Counters, Followers, Found, Link, Output, Role};
 
 /// What our members say behind the greetings of Apache ZooKeeper, whose members ignore it.
 const OURS: Bytes = Bytes::from_static(b"zk-zab 1");
@@ -161,6 +161,7 @@ impl Member {
                 imaged: 0,
                 back: None,
                 links: 0,
+                counters: Counters::default(),
                 touched: BTreeMap::new(),
                 outputs: VecDeque::new(),
             },
@@ -200,6 +201,17 @@ impl Member {
             }
             _ => None,
         }
+    }
+
+    /// Returns the counters since start-up or the last [reset](Self::reset_counters).
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.core.counters
+    }
+
+    /// Resets the [counters](Self::counters) to zero.
+    pub fn reset_counters(&mut self) {
+        self.core.counters = Counters::default();
     }
 
     /// The text of the ensemble's members that it was started with.
@@ -503,6 +515,7 @@ impl Member {
             // W5
             let written = self.core.disk.written();
             self.part = Part::Looking;
+            self.core.counters.elections += 1;
             self.election.look(
                 now,
                 Candidate {

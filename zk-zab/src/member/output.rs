@@ -78,6 +78,17 @@ pub enum Output {
     Touched(Vec<TouchedSession>),
 }
 
+/// Counts of a member's elections and of the syncs that it has served as a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Counters {
+    /// Transitions to LOOKING, including the one at start-up.
+    pub elections: u64,
+    /// Learner syncs started with DIFF or TRUNC.
+    pub diff_syncs: u64,
+    /// Learner syncs started with SNAP.
+    pub snap_syncs: u64,
+}
+
 /// Who follows a leader, in numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Followers {

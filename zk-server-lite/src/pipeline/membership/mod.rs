@@ -101,7 +101,7 @@ pub enum Order {
 /// The part of the engine that only a member of an ensemble has.
 #[derive(Debug)]
 pub(crate) struct Membership {
-    zab: Member,
+    pub(super) zab: Member,
     /// Whether there is a leader, and this member serves.
     serves: bool,
     /// This member leads, and the configuration leaves clients to the others.
@@ -154,6 +154,7 @@ impl Engine {
     pub fn join(config: EngineConfig, mut database: Database, zab: Member, now: Time) -> Self {
         database.settle_as_member();
         database.tree.show_config(zab.config());
+        let has_mismatch = database.digest_mismatch().is_some();
         let Database {
             tree,
             sessions,
@@ -198,6 +199,7 @@ impl Engine {
             })),
             config,
         };
+        engine.replica.counters.digest_mismatches = has_mismatch.into();
         engine.listen_to_member();
         engine
     }

@@ -137,11 +137,13 @@ impl Replica {
                 ..ConnectResponse::default()
             },
         };
+        let start = state.out.len();
         let mark = begin_frame(&mut state.out);
         response.encode(&mut state.out);
         end_frame(&mut state.out, mark);
         state.sent += 1;
         self.counters.sent += 1;
+        self.counters.sent_bytes += (state.out.len() - start) as u64;
         self.mark_dirty(conn);
     }
 }

@@ -1,0 +1,384 @@
+//! Every figure that a four-letter word reports is a measurement: some action changes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use testkit::raw::{self, RawConnection, create, four_letter};
+use testkit::wait::{soon, wait_until};
+use zk_proto::session::{AuthPacket, MultiOp, MultiRequest};
+use zk_proto::{ErrorCode, OpCode, Xid};
+use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer};
+
+const MAX_CONNECTIONS: usize = 12;
+
+/// Keys that [`exercise`] does not change, by the test that does.
+const TESTED_ELSEWHERE: &[&str] = &[
+    // A constant, not a figure.
+    "version",
+    // `leader_reports_its_learners_and_how_they_synced`
+    "quorum_size",
+    "learners",
+    "synced_followers",
+    "synced_observers",
+    "followers_lag",
+    "diff_count",
+    "snap_count",
+    // `members_count_elections`
+    "server_state",
+    "peer_state",
+    "looking_count",
+    // `follower_reports_forwarded_writes_as_outstanding`, and `config.rs`
+    "outstanding_requests",
+    // `standalone_server_counts_a_digest_mismatch_in_its_log`, and `ensemble_differs.rs`
+    "digest_mismatches_count",
+    // `fs_d8_a_snapshot_that_fails_is_reported_tried_again_and_loses_nothing`
+    "snapshot_error_count",
+    // `mntr_reports_the_file_descriptors_of_the_process`
+    "open_file_descriptor_count",
+    "max_file_descriptor_count",
+    // `connections_are_counted_as_local_or_remote`
+    "non_mtls_remote_conn_count",
+];
+
+/// The figures of one server. Remembers which of them were seen to change.
+struct Monitor {
+    addr: SocketAddr,
+    changed: BTreeSet<&'static str>,
+}
+
+impl Monitor {
+    fn of(server: &ZkServer) -> Self {
+        Self {
+            addr: server.addr().unwrap(),
+            changed: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the keys without `zk_`. Waits while the server refuses connections or has no leader.
+    fn read(&self) -> BTreeMap<String, String> {
+        let mut figures = BTreeMap::new();
+        wait_until("a reply to mntr", || {
+            let reply = four_letter(self.addr, "mntr").unwrap_or_default();
+            let lines = reply.lines();
+            let pairs = lines.filter_map(|line| line.strip_prefix("zk_")?.split_once('\t'));
+            figures.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            !figures.is_empty()
+        });
+        figures
+    }
+
+    fn get(&self, key: &str) -> f64 {
+        self.read().get(key).expect(key).parse().unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for(&self, key: &str, value: f64) {
+        wait_until(&format!("{key} is {value}"), || self.get(key) == value);
+    }
+
+    /// Runs `action`, and waits until each of the keys is greater than before.
+    fn rises<T>(&mut self, keys: &[&'static str], action: impl FnOnce() -> T) -> T {
+        let before: Vec<_> = keys.iter().map(|key| self.get(key)).collect();
+        let result = action();
+        for (key, before) in keys.iter().zip(before) {
+            wait_until(&format!("{key} rises"), || self.get(key) > before);
+        }
+        self.changed.extend(keys);
+        result
+    }
+}
+
+fn configure(config: &mut ServerConfig) {
+    config.max_cnxns = MAX_CONNECTIONS;
+    config.sessionless_timeout = Duration::from_secs(2);
+    config.max_session_timeout = Some(60_000);
+    config.snap_count = 10;
+    config.pre_alloc_kb = 0;
+}
+
+fn session(addr: SocketAddr) -> RawConnection {
+    RawConnection::session(addr, 60_000).unwrap().0
+}
+
+/// Changes every key that the server prints. Only leaders and standalone servers expire sessions.
+fn exercise(server: &ZkServer, mode: &str) {
+    let mut monitor = Monitor::of(server);
+    let addr = monitor.addr;
+    assert_eq!(monitor.read()["server_state"], mode);
+    assert_eq!(monitor.get("cnt_dbinittime"), 1.0);
+    monitor.changed.insert("cnt_dbinittime");
+
+    let (mut client, credentials) = monitor.rises(
+        &[
+            "global_sessions",
+            "connection_request_count",
+            "packets_received",
+            "packets_sent",
+            "bytes_received_count",
+            "response_bytes",
+            "cnt_fsynctime",
+            "uptime",
+        ],
+        || RawConnection::session(addr, 60_000).unwrap(),
+    );
+    monitor.rises(
+        &[
+            "znode_count",
+            "ephemerals_count",
+            "approximate_data_size",
+            "last_client_response_size",
+            "min_client_response_size",
+            "max_client_response_size",
+        ],
+        || assert_eq!(client.create("/e", b"data", 1), ErrorCode::OK),
+    );
+    monitor.rises(&["watch_count"], || client.exists("/e", true));
+    monitor.rises(&["cnt_snapshottime"], || {
+        (0..20).for_each(|_| assert_eq!(client.create("/n", b"", 2), ErrorCode::OK));
+    });
+
+    four_letter(addr, "srst").unwrap();
+    assert_eq!(monitor.get("cnt_dbinittime"), 0.0);
+    monitor.rises(&["min_latency", "avg_latency", "max_latency"], || {
+        // Latency is counted in milliseconds, so the request has to be a large one.
+        let ops = vec![MultiOp::Create(create("/m", b"", 2)); 3000];
+        let reply = client.call(OpCode::MULTI, &MultiRequest { ops });
+        assert_eq!(reply.unwrap().header.err, ErrorCode::OK);
+    });
+    let mut client = monitor.rises(&["connection_revalidate_count"], || {
+        let mut again = RawConnection::open(addr).unwrap();
+        let (id, password) = (credentials.session_id, credentials.passwd.as_bytes());
+        assert!(again.attach(60_000, id, password).unwrap().is_some());
+        again
+    });
+    monitor.rises(&["auth_failed_count"], || {
+        let auth = AuthPacket {
+            auth_type: 0,
+            scheme: "unknown".into(),
+            auth: Default::default(),
+        };
+        let auth = raw::request(Xid::AUTH, OpCode::AUTH, &auth);
+        client.send_bytes(&auth).unwrap();
+    });
+
+    let open = |count| (0..count).map(|_| RawConnection::open(addr).unwrap());
+    monitor.rises(&["connection_rejected"], || {
+        let mut all: Vec<_> = open(MAX_CONNECTIONS + 1).collect();
+        all.last_mut().unwrap().expect_closed();
+    });
+    // Only the connection that carries `mntr` remains.
+    monitor.wait_for("num_alive_connections", 1.0);
+    let expired = monitor.get("stale_sessions_expired");
+    let _silent = RawConnection::session(addr, 1000).unwrap();
+    let _sessionless = monitor.rises(&["sessionless_connections_expired"], || {
+        open(1).collect::<Vec<_>>()
+    });
+    if mode != "follower" {
+        monitor.wait_for("stale_sessions_expired", expired + 1.0);
+    }
+    monitor.changed.insert("stale_sessions_expired");
+    let counts = ["num_alive_connections", "non_mtls_local_conn_count"];
+    monitor.rises(&counts, || [(); 4].map(|()| session(addr)));
+
+    let mut untested: Vec<_> = monitor.read().into_keys().collect();
+    untested.retain(|key| {
+        // A summary has one set of samples; see `summary_keys_follow_the_samples`.
+        let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
+        let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
+        let count = summary.map(|name| format!("cnt_{name}"));
+        let changed = |key: &str| monitor.changed.contains(key);
+        !changed(key)
+            && !count.is_some_and(|key| changed(&key))
+            && !TESTED_ELSEWHERE.contains(&&**key)
+    });
+    assert_eq!(untested, [""; 0], "no test changes these keys");
+}
+
+#[tokio::test]
+async fn every_mntr_key_changes_on_a_standalone_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = ZkServer::builder().data_dir(dir.path());
+    let server = builder.configure(configure).start().await.unwrap();
+    exercise(&server, "standalone");
+    let figures = Monitor::of(&server).read();
+    for key in ["peer_state", "looking_count", "diff_count", "snap_count"] {
+        assert!(!figures.contains_key(key), "{key} needs an ensemble");
+    }
+}
+
+#[tokio::test]
+async fn every_mntr_key_changes_on_a_leader() {
+    let builder = ZkEnsemble::builder().members(1).configure(configure);
+    let ensemble = builder.start().await.unwrap();
+    exercise(ensemble.member(0).unwrap(), "leader");
+}
+
+#[tokio::test]
+async fn every_mntr_key_changes_on_a_follower() {
+    let builder = ZkEnsemble::builder().configure(configure);
+    let ensemble = builder.start().await.unwrap();
+    let follower = (soon(ensemble.wait_for_leader()).await + 1) % 3;
+    exercise(ensemble.member(follower).unwrap(), "follower");
+}
+
+#[tokio::test]
+async fn no_fsync_is_counted_without_force_sync() {
+    let builder = ZkEnsemble::builder().members(1);
+    let builder = builder.configure(|config| config.force_sync = false);
+    let ensemble = builder.start().await.unwrap();
+    let monitor = Monitor::of(ensemble.member(0).unwrap());
+    assert_eq!(session(monitor.addr).create("/a", b"", 0), ErrorCode::OK);
+    assert_eq!(monitor.get("cnt_fsynctime"), 0.0);
+}
+
+#[tokio::test]
+async fn leader_reports_its_learners_and_how_they_synced() {
+    let builder = ZkEnsemble::builder().members(5).observers(1);
+    let mut ensemble = builder.start().await.unwrap();
+    let leader = soon(ensemble.wait_for_leader()).await;
+    let (follower, observer) = ((leader + 1) % 5, 5);
+    let monitor = Monitor::of(ensemble.member(leader).unwrap());
+    let learners = |expected: [f64; 3]| {
+        let keys = ["learners", "synced_followers", "synced_observers"];
+        for (key, value) in keys.into_iter().zip(expected) {
+            monitor.wait_for(key, value);
+        }
+    };
+    assert_eq!(monitor.get("quorum_size"), 5.0);
+    learners([5.0, 4.0, 1.0]);
+    let mut client = session(monitor.addr);
+    monitor.wait_for("followers_lag", 0.0);
+    ensemble.pause(follower);
+    assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
+    monitor.wait_for("followers_lag", 1.0);
+    ensemble.resume(follower);
+    monitor.wait_for("followers_lag", 0.0);
+
+    ensemble.kill(observer).await;
+    learners([4.0, 4.0, 0.0]);
+    ensemble.kill(follower).await;
+    learners([3.0, 3.0, 0.0]);
+    let [diffs, snaps] = ["diff_count", "snap_count"].map(|key| monitor.get(key));
+    ensemble.restart(follower).await.unwrap();
+    learners([4.0, 4.0, 0.0]);
+    assert!(monitor.get("diff_count") > diffs);
+    assert_eq!(monitor.get("snap_count"), snaps);
+
+    // The leader sends a snapshot when that is smaller than the log that a learner lacks.
+    (0..700).for_each(|_| assert_eq!(client.set("/a", &[7; 16_000]), ErrorCode::OK));
+    ensemble.wipe(observer).await.unwrap();
+    ensemble.restart(observer).await.unwrap();
+    learners([5.0, 4.0, 1.0]);
+    assert!(monitor.get("snap_count") > snaps);
+}
+
+#[tokio::test]
+async fn members_count_elections() {
+    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let old = soon(ensemble.wait_for_leader()).await;
+    let others = [(old + 1) % 3, (old + 2) % 3];
+    let monitors = others.map(|member| Monitor::of(ensemble.member(member).unwrap()));
+    let before = monitors.each_ref().map(|monitor| {
+        assert_eq!(monitor.read()["peer_state"], "following - broadcast");
+        monitor.get("looking_count")
+    });
+    ensemble.kill(old).await;
+    for (monitor, before) in monitors.iter().zip(before) {
+        assert!(before >= 1.0, "the first election counts");
+        wait_until("another election", || monitor.get("looking_count") > before);
+    }
+    wait_until("one of them leads", || {
+        monitors.iter().map(Monitor::read).any(|figures| {
+            figures["peer_state"] == "leading - broadcast" && figures["quorum_size"] == "3"
+        })
+    });
+}
+
+#[tokio::test]
+async fn follower_reports_forwarded_writes_as_outstanding() {
+    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let leader = soon(ensemble.wait_for_leader()).await;
+    let monitor = Monitor::of(ensemble.member((leader + 1) % 3).unwrap());
+    let mut client = session(monitor.addr);
+    ensemble.pause(leader);
+    let xid = client.send(OpCode::CREATE, &create("/a", b"", 0)).unwrap();
+    monitor.wait_for("outstanding_requests", 1.0);
+    let srvr = four_letter(monitor.addr, "srvr").unwrap();
+    assert!(srvr.contains("Outstanding: 1\n"), "{srvr}");
+    ensemble.resume(leader);
+    assert_eq!(client.reply_to(xid).unwrap().header.err, ErrorCode::OK);
+    monitor.wait_for("outstanding_requests", 0.0);
+}
+
+#[tokio::test]
+async fn follower_reports_its_id_its_sessions_and_the_loss_of_its_quorum() {
+    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let follower = (soon(ensemble.wait_for_leader()).await + 1) % 3;
+    let addr = ensemble.member(follower).unwrap().addr().unwrap();
+    let (_client, session) = RawConnection::session(addr, 10_000).unwrap();
+    let dump = four_letter(addr, "dump").unwrap();
+    let sessions = format!(
+        "Global Sessions(1):\n{:#x}\t10000ms\n",
+        session.session_id.0
+    );
+    assert!(dump.contains(&sessions) && !dump.contains("Sets"), "{dump}");
+    let conf = four_letter(addr, "conf").unwrap();
+    let id = format!("serverId={}\n", follower + 1);
+    assert!(conf.contains(&id), "{conf}");
+    assert_eq!(four_letter(addr, "isro").unwrap(), "rw");
+    for member in (0..3).filter(|member| *member != follower) {
+        ensemble.kill(member).await;
+    }
+    wait_until("isro is null", || {
+        four_letter(addr, "isro").unwrap() == "null"
+    });
+}
+
+#[tokio::test]
+async fn standalone_server_counts_a_digest_mismatch_in_its_log() {
+    use zk_proto::txn::{Txn, TxnDigest, TxnHeader, encode_txn};
+    use zk_server_lite::storage::{LogOptions, RealDisk, TxnLog};
+
+    let dir = tempfile::tempdir().unwrap();
+    let builder = ZkServer::builder().data_dir(dir.path());
+    let server = builder.configure(configure).start().await.unwrap();
+    let monitor = Monitor::of(&server);
+    let mut client = session(monitor.addr);
+    // Digests are compared only after a snapshot that has one, and the initial one has none.
+    wait_until("a snapshot is written", || {
+        assert_eq!(client.create("/n", b"", 2), ErrorCode::OK);
+        monitor.get("cnt_snapshottime") > 0.0
+    });
+    let server = server.stop().await.restart().await.unwrap();
+    assert_eq!(monitor.get("digest_mismatches_count"), 0.0);
+    let next = zk_proto::Zxid(server.last_zxid().0 + 1);
+    let stopped = server.stop().await;
+
+    let (disk, logs) = (std::sync::Arc::new(RealDisk), dir.path().join("version-2"));
+    let options = LogOptions {
+        preallocate: 0,
+        ..LogOptions::default()
+    };
+    let mut log = TxnLog::open(disk, logs, options).unwrap();
+    let header = TxnHeader {
+        client_id: zk_proto::SessionId(7),
+        cxid: Xid(0),
+        zxid: next,
+        time: 0,
+        op: OpCode::CREATE_SESSION,
+    };
+    let wrong = TxnDigest {
+        version: TxnDigest::VERSION,
+        tree_digest: 1,
+    };
+    let (txn, mut bytes) = (
+        Txn::CreateSession { timeout: 10_000 },
+        bytes::BytesMut::new(),
+    );
+    encode_txn(&header, &txn, Some(wrong), &mut bytes);
+    log.append([(header.zxid, &bytes[..])]).unwrap();
+    log.close().unwrap();
+    let server = stopped.restart().await.unwrap();
+    assert_eq!(Monitor::of(&server).get("digest_mismatches_count"), 1.0);
+}
