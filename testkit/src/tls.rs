@@ -17,6 +17,11 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
+/// The DER of `basicConstraints: CA:TRUE`. As a serial number it fools code that searches for it.
+const CA_TRUE_EXTENSION: [u8; 12] = [
+    0x06, 0x03, 0x55, 0x1d, 0x13, 0x04, 0x05, 0x30, 0x03, 0x01, 0x01, 0xff,
+];
+
 /// An authority, and what it has certified, as files in the PEM format. They are gone with this value.
 #[derive(Debug)]
 pub struct Certificates(TempDir);
@@ -40,6 +45,7 @@ impl Certificates {
         this.issue("client", leaf, &["client.example.com"], by);
         let elsewhere = this.issue("elsewhere", leaf, &["elsewhere.example.com"], by);
         this.issue("forged", leaf, &local, Some(&elsewhere));
+        this.issue("localhost", leaf, &["localhost"], by);
         this
     }
 
@@ -55,6 +61,9 @@ impl Certificates {
         let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).expect("valid host names");
         params.is_ca = is_ca;
+        if name == "elsewhere" {
+            params.serial_number = Some(CA_TRUE_EXTENSION.to_vec().into());
+        }
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         let certificate = match issuer {
@@ -86,7 +95,14 @@ impl Certificates {
         self.file("server-both.pem")
     }
 
-    /// Those of a server with another name.
+    /// Returns the key and certificate of a server that names `localhost` but no IP address.
+    #[must_use]
+    pub fn server_without_ip(&self) -> PathBuf {
+        self.file("localhost-both.pem")
+    }
+
+    /// Those of a server with another name. The certificate is `CA:FALSE`, and its serial number
+    /// looks like the extension `CA:TRUE`.
     #[must_use]
     pub fn server_elsewhere(&self) -> PathBuf {
         self.file("elsewhere-both.pem")

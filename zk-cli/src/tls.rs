@@ -9,6 +9,8 @@ use pkcs8::der::asn1::OctetStringRef;
 use pkcs8::der::{Decode as _, Encode as _};
 use pkcs8::{PrivateKeyInfoRef, SubjectPublicKeyInfoRef};
 use sec1::EcPrivateKey;
+use x509_cert::certificate::{CertificateInner, Raw, Version};
+use x509_cert::ext::pkix::{BasicConstraints, KeyUsage};
 use zk_client::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -248,27 +250,20 @@ fn with_public_point(
     Some(PrivateKeyDer::Pkcs8(info.to_der().ok()?.into()))
 }
 
-/// Whether a certificate is that of an authority: its extension `basicConstraints` says so, or it is of the first version, which has no extensions.
-fn may_certify(certificate: &[u8]) -> bool {
-    /// The begin of a certificate's third version, and of the extension, as DER has them.
-    const THIRD: [u8; 5] = [0xa0, 0x03, 0x02, 0x01, 0x02];
-    const CONSTRAINTS: [u8; 5] = [0x06, 0x03, 0x55, 0x1d, 0x13];
-    const TRUE: [u8; 3] = [0x01, 0x01, 0xff];
-    let find = |wanted: &[u8]| {
-        certificate
-            .windows(wanted.len())
-            .position(|at| at == wanted)
-    };
-    if find(&THIRD).is_none() {
-        return true;
+/// Returns whether a trusted certificate may sign others.
+///
+/// A version 1 certificate has no extensions to say so. As in OpenSSL, it counts as a CA if it is
+/// self-issued.
+fn is_ca(certificate: &[u8]) -> x509_cert::der::Result<bool> {
+    let certificate = CertificateInner::<Raw>::from_der(certificate)?;
+    let fields = certificate.tbs_certificate();
+    if fields.version() == Version::V1 {
+        return Ok(fields.issuer() == fields.subject());
     }
-    let Some(at) = find(&CONSTRAINTS) else {
-        return false;
-    };
-    let rest = &certificate[at + CONSTRAINTS.len()..];
-    // It may be critical. Then come the headers of an octet string and of a sequence, which begins with the answer unless that is no.
-    let rest = rest.strip_prefix(&TRUE).unwrap_or(rest);
-    matches!(rest, [0x04, _, 0x30, length, answer @ ..] if *length >= 3 && answer.starts_with(&TRUE))
+    let constraints = fields.get_extension::<BasicConstraints>()?;
+    let usage = fields.get_extension::<KeyUsage>()?;
+    Ok(constraints.is_some_and(|(_, constraints)| constraints.ca)
+        && usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
 }
 
 /// Decides whom to trust, as Java does.
@@ -288,9 +283,17 @@ impl Judge {
         let trusted = certificates(file)?;
         let mut roots = RootCertStore::empty();
         // With the key of any other a server could be certified as every other one: the library takes each root for an authority.
-        for certificate in trusted.iter().filter(|one| may_certify(one)) {
-            let added = roots.add(certificate.clone());
-            added.map_err(|error| format!("{}: {error}", file.display()))?;
+        for (number, certificate) in (1..).zip(&trusted) {
+            let invalid = |error: &dyn std::fmt::Display| {
+                format!(
+                    "{}: certificate {number} is invalid: {error}",
+                    file.display()
+                )
+            };
+            if is_ca(certificate).map_err(|error| invalid(&error))? {
+                let added = roots.add(certificate.clone());
+                added.map_err(|error| invalid(&error))?;
+            }
         }
         let algorithms = provider.signature_verification_algorithms;
         let authorities = match roots.is_empty() {
@@ -363,29 +366,18 @@ impl ServerCertVerifier for Judge {
 mod tests {
     use super::*;
 
-    /// The parts of certificates that are looked at, between others.
     #[test]
-    fn only_authorities_and_the_first_version_may_certify() {
-        let third = [0x30, 0x82, 0xa0, 0x03, 0x02, 0x01, 0x02, 0x02];
-        let constraints = [0x06, 0x03, 0x55, 0x1d, 0x13];
-        let critical = [0x01, 0x01, 0xff];
-        let (yes, no) = (
-            [0x04, 0x05, 0x30, 0x03, 0x01, 0x01, 0xff],
-            [0x04, 0x02, 0x30, 0x00],
-        );
-        for (parts, expected) in [
-            (vec![&third[..], &constraints, &critical, &yes], true),
-            (vec![&third[..], &constraints, &yes], true),
-            (
-                vec![&third[..], &constraints, &critical, &no, &critical],
-                false,
-            ),
-            (vec![&third[..], &constraints, &no], false),
-            (vec![&third[..], &constraints], false),
-            (vec![&third[..]], false),
-            (vec![&[0x30, 0x82, 0x02, 0x01][..]], true),
-        ] {
-            assert_eq!(may_certify(&parts.concat()), expected, "{parts:x?}");
+    fn only_ca_certificates_may_sign_others() {
+        let store = include_bytes!("../tests/data/trust-store.pem");
+        let mut count = 0;
+        for certificate in CertificateDer::pem_slice_iter(store) {
+            let certificate = certificate.unwrap();
+            let parsed = CertificateInner::<Raw>::from_der(&certificate).unwrap();
+            let name = parsed.tbs_certificate().subject().to_string();
+            assert_eq!(is_ca(&certificate), Ok(name.starts_with("CN=ca")), "{name}");
+            assert!(is_ca(&certificate[..certificate.len() - 1]).is_err());
+            count += 1;
         }
+        assert_eq!(count, 7);
     }
 }

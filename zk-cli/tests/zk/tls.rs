@@ -146,6 +146,35 @@ async fn a_trusted_server_is_no_authority() {
     assert!(ran.err.contains("UnknownIssuer"), "{}", ran.err);
 }
 
+/// `127.0.0.1` resolves back to `localhost`, which is the only name in the certificate.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
+    let (certificates, world) = (Certificates::generate(), Fixture::start());
+    let own = certificates.server_without_ip();
+    let front = TlsFront::start(&certificates, &own, world.addr).await;
+    let (_kept, file) = configuration(&certificates, "");
+    let ran = run(front.addr(), &file, &["word", "srvr"]);
+    assert_eq!(ran.status, 1);
+    assert!(ran.err.contains("subjectAltName"), "{}", ran.err);
+    let by_name = format!("localhost:{}", front.addr().port());
+    let ran = run(front.addr(), &file, &["-s", &by_name, "word", "srvr"]);
+    assert_eq!(ran.status, 0, "{}", ran.err);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
+    let (certificates, world) = (Certificates::generate(), Fixture::start());
+    let own = certificates.server_elsewhere();
+    let front = TlsFront::start(&certificates, &own, world.addr).await;
+    for value in [true, false] {
+        let line = format!("zookeeper.fips-mode={value}\n");
+        let (_kept, file) = configuration(&certificates, &line);
+        let ran = run(front.addr(), &file, &["word", "srvr"]);
+        assert_eq!(ran.status, 2, "{}", ran.err);
+        assert!(ran.err.contains("zookeeper.fips-mode"), "{}", ran.err);
+    }
+}
+
 #[test]
 fn lines_without_an_effect_are_refused() {
     let certificates = Certificates::generate();
