@@ -166,6 +166,18 @@ fn an_export_leaves_what_it_is_written_to_as_it_is() {
 }
 
 #[test]
+fn export_file_is_private_even_if_it_replaces_a_public_one() {
+    let (world, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("export");
+    for _ in 0..2 {
+        world.text(&["export", "/", file.to_str().unwrap()]);
+        let mode = std::fs::metadata(&file).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
+    }
+}
+
+#[test]
 fn behind_a_chroot_no_node_is_the_servers_own() {
     let world = Fixture::start();
     world.text(&["create", "-p", "/app/zookeeper/hosts", "a,b"]);

@@ -101,17 +101,13 @@ impl Target {
         // A link stays, and leads to the new file.
         let name = file.canonicalize().unwrap_or_else(|_| file.to_owned());
         let folder = name.parent().filter(|folder| *folder != Path::new(""));
-        // Its name is one that nothing else has: neither a file of the user nor another export. Rights are those of any new file.
+        // Its name is one that nothing else has: neither a file of the user nor another export. It holds data and password hashes, so
+        // it is private even if the file that it replaces was not.
         let partly = tempfile::Builder::new()
             .prefix("zk-export-")
-            .permissions(Permissions::from_mode(0o666))
+            .permissions(Permissions::from_mode(0o600))
             .tempfile_in(folder.unwrap_or_else(|| Path::new(".")))
             .map_err(|error| unwritable(&name, &error))?;
-        if let Some(before) = before {
-            // Whoever could not read the file cannot read the new one.
-            let permitted = partly.as_file().set_permissions(before.permissions());
-            permitted.map_err(|error| unwritable(&name, &error))?;
-        }
         Ok(Self::File { partly, name })
     }
 
