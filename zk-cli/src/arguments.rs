@@ -6,12 +6,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser};
+use secrecy::{ExposeSecret as _, SecretString};
 
 use crate::command::Command;
 use crate::failure::Failure;
 use crate::output::{Format, Output};
+use crate::redact::{HIDDEN, suggests_credentials};
 use crate::session::{Session, Settings};
 
 mod remedy;
@@ -71,7 +73,7 @@ struct Arguments {
     session_timeout: Duration,
     /// Credentials, such as digest:user:password; can be repeated [default: the lines of the environment's ZK_AUTH, which other users cannot see]
     #[arg(long, global = true, help_heading = FOR_ALL, value_name = "SCHEME:CREDENTIALS")]
-    auth: Vec<String>,
+    auth: Vec<SecretString>,
     /// Read from a server that is cut off from its ensemble, if there is no other
     #[arg(long, global = true, help_heading = FOR_ALL)]
     read_only: bool,
@@ -111,10 +113,38 @@ fn parsed<T: FromArgMatches>(
     mut all: clap::Command,
     words: impl IntoIterator<Item = OsString>,
 ) -> Result<(T, ArgMatches), Failure> {
-    let matches = all.try_get_matches_from_mut(words);
-    let matches = matches.map_err(|error| refused(&error, &all))?;
+    let words: Vec<_> = words.into_iter().collect();
+    let has_credentials = words
+        .iter()
+        .any(|word| suggests_credentials(&word.to_string_lossy()));
+    let matches = all.try_get_matches_from_mut(words).map_err(|mut error| {
+        if has_credentials {
+            hide_input(&mut error, &all);
+        }
+        refused(&error, &all)
+    })?;
     let arguments = T::from_arg_matches(&matches).map_err(|error| refused(&error, &all))?;
     Ok((arguments, matches))
+}
+
+/// Removes the offending argument from an error, because it may be a misplaced password.
+fn hide_input(error: &mut clap::Error, all: &clap::Command) {
+    let kind = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
+        _ => ContextKind::InvalidValue,
+    };
+    let Some(ContextValue::String(input)) = error.get(kind) else {
+        return;
+    };
+    // Mistyped options and commands stay, so that the user can find them.
+    let is_name = input
+        .chars()
+        .all(|char| char.is_ascii_alphabetic() || char == '-')
+        && (input.starts_with("--") || remedy::nearest_command(input, all).is_some());
+    if !input.is_empty() && !is_name {
+        error.insert(kind, ContextValue::String(HIDDEN.to_owned()));
+    }
 }
 
 /// Where to connect, and as whom.
@@ -141,15 +171,18 @@ fn settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Settings, Fai
 
 /// Schemes and credentials: those that are named, or else the lines of a variable.
 pub(crate) fn credentials(
-    named: &[String],
+    named: &[SecretString],
     variable_name: &str,
-) -> Result<Vec<(String, String)>, Failure> {
+) -> Result<Vec<(String, SecretString)>, Failure> {
     let lines = match named {
         [] => variable(variable_name).unwrap_or_default(),
-        named => named.join("\n"),
+        named => {
+            let lines: Vec<_> = named.iter().map(|line| line.expose_secret()).collect();
+            lines.join("\n")
+        }
     };
     let credentials = lines.lines().map(|line| match line.split_once(':') {
-        Some((scheme, auth)) => Ok((scheme.to_owned(), auth.to_owned())),
+        Some((scheme, auth)) => Ok((scheme.to_owned(), auth.into())),
         None => {
             let text = "credentials have no scheme; write them as digest:user:password";
             Err(Failure::usage(text))

@@ -17,6 +17,7 @@ mod hold;
 mod input;
 mod output;
 mod permissions;
+mod redact;
 mod session;
 mod shell;
 mod tls;

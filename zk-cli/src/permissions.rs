@@ -2,6 +2,8 @@
 
 use zk_client::{Acl, Id, Perms};
 
+use crate::redact::suggests_credentials;
+
 const LETTERS: [(Perms, char); 5] = [
     (Perms::CREATE, 'c'),
     (Perms::DELETE, 'd'),
@@ -33,7 +35,16 @@ pub(crate) fn entry(acl: &Acl) -> String {
 
 /// Entries with commas between them.
 pub(crate) fn read_list(text: &str) -> Result<Vec<Acl>, String> {
-    text.split(',').map(read_entry).collect()
+    let entries = (1..).zip(text.split(','));
+    entries
+        .map(|(number, entry)| {
+            // A comma or colon in a password can make any part of it the cause.
+            read_entry(entry).map_err(|why| match suggests_credentials(text) {
+                true => format!("ACL entry {number} is not scheme:id:perms, with perms from cdrwa"),
+                false => why,
+            })
+        })
+        .collect()
 }
 
 /// The id may have colons, as addresses have.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use secrecy::{ExposeSecret as _, SecretString};
 use zk_client::rustls::ClientConfig;
 use zk_client::{Client, ClientBuilder, ErrorCode, Host, Transport};
 
@@ -24,7 +25,7 @@ pub(crate) struct Settings {
     pub(crate) servers: Option<String>,
     pub(crate) timeout: Duration,
     /// Schemes and credentials.
-    pub(crate) auth: Vec<(String, String)>,
+    pub(crate) auth: Vec<(String, SecretString)>,
     /// Whether a server that takes no writes will do.
     pub(crate) read_only: bool,
     /// What describes connections with TLS: they are without it if there is none.
@@ -36,7 +37,7 @@ pub(crate) struct Settings {
 pub(crate) struct Session {
     settings: Settings,
     /// Credentials that were added later.
-    added: RefCell<Vec<(String, String)>>,
+    added: RefCell<Vec<(String, SecretString)>>,
     client: OnceCell<Client>,
     tls: OnceCell<Option<Arc<ClientConfig>>>,
     /// With the same servers and without the path behind them.
@@ -75,7 +76,7 @@ impl Session {
     }
 
     /// The same as another user.
-    pub(crate) fn at_as(&self, servers: &str, auth: Vec<(String, String)>) -> Self {
+    pub(crate) fn at_as(&self, servers: &str, auth: Vec<(String, SecretString)>) -> Self {
         Self::new(Settings {
             servers: Some(servers.to_owned()),
             auth,
@@ -93,9 +94,9 @@ impl Session {
     /// Adds credentials, also for those who take the [`settings`](Self::settings) later.
     ///
     /// Servers close the connection of whoever gives wrong ones, and the session would be lost. So another session tries them first.
-    pub(crate) async fn add_auth(&self, scheme: &str, auth: &str) -> Result<(), Failure> {
+    pub(crate) async fn add_auth(&self, scheme: &str, auth: &SecretString) -> Result<(), Failure> {
         let trial = Self::new(Settings {
-            auth: vec![(scheme.to_owned(), auth.to_owned())],
+            auth: vec![(scheme.to_owned(), auth.clone())],
             ..self.settings.clone()
         });
         let tried = trial.client()?.who_am_i().await;
@@ -108,9 +109,11 @@ impl Session {
         }
         let at_root = self.at_root.get().and_then(|session| session.client.get());
         for client in [Some(self.client()?), at_root].into_iter().flatten() {
-            client.add_auth(scheme, auth.to_owned()).await?;
+            client
+                .add_auth(scheme, auth.expose_secret().to_owned())
+                .await?;
         }
-        let added = (scheme.to_owned(), auth.to_owned());
+        let added = (scheme.to_owned(), auth.clone());
         self.added.borrow_mut().push(added);
         Ok(())
     }
@@ -135,7 +138,7 @@ impl Session {
             .connect_patience(patience)
             .allow_read_only(self.settings.read_only);
         for (scheme, auth) in &self.settings.auth {
-            builder = builder.auth(scheme, auth.clone());
+            builder = builder.auth(scheme, auth.expose_secret().to_owned());
         }
         if self.watches.is_some() {
             // Whoever reads the answers may take his time, as at a terminal that Ctrl-S holds up. The session goes on.

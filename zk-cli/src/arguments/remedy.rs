@@ -27,18 +27,23 @@ pub(super) fn for_command(word: &str, all: &Command) -> String {
     if let Some((_, here)) = COMMANDS.iter().find(|(other, _)| *other == word) {
         return format!("{here} does that here");
     }
+    match nearest_command(word, all) {
+        Some(name) => format!("did you mean {name}?"),
+        None => "zk --help lists all commands".to_owned(),
+    }
+}
+
+/// Returns the command that `word` is a misspelling of, if any.
+pub(super) fn nearest_command<'a>(word: &str, all: &'a Command) -> Option<&'a str> {
     // Whoever pastes a book means no command.
     let word = if word.len() > LONGEST { "" } else { word };
     let names = all.get_subcommands().map(Command::get_name);
-    let nearest = names
+    names
         .map(|name| (distance(word, name), name))
         .min()
         // Half of the letters, at least, are right.
-        .filter(|(distance, name)| *distance <= 2 && distance * 2 < name.len());
-    match nearest {
-        Some((_, name)) => format!("did you mean {name}?"),
-        None => "zk --help lists all commands".to_owned(),
-    }
+        .filter(|(distance, name)| *distance <= 2 && distance * 2 < name.len())
+        .map(|(_, name)| name)
 }
 
 /// For a word that `command` does not take.

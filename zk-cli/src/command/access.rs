@@ -1,6 +1,7 @@
 //! Who may do what with a node, and as whom a server knows this session.
 
 use clap::Args;
+use secrecy::SecretString;
 
 use crate::failure::Failure;
 use crate::output::{Output, answer};
@@ -46,7 +47,7 @@ pub(crate) struct AddAuth {
     scheme: String,
     /// Such as bob:secret
     #[arg(default_value = "", hide_default_value = true)]
-    credentials: String,
+    credentials: SecretString,
 }
 
 impl AddAuth {

@@ -1,6 +1,7 @@
 //! `Others`: the servers that a command works with besides those of `--servers`, and as whom.
 
 use clap::Args;
+use secrecy::SecretString;
 
 use crate::arguments::credentials;
 use crate::failure::Failure;
@@ -13,7 +14,7 @@ pub(super) struct Others {
     servers: Option<String>,
     /// Credentials for them; can be repeated [default: the lines of the environment's ZK_TO_AUTH, or else the same as for --servers]
     #[arg(long, value_name = "SCHEME:CREDENTIALS", requires = "others")]
-    to_auth: Vec<String>,
+    to_auth: Vec<SecretString>,
 }
 
 impl Others {

@@ -2,7 +2,8 @@
 //!
 //! A line is edited on a thread of its own, so that the session goes on meanwhile, and events can be told above the line.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc as blocking;
 
@@ -150,7 +151,9 @@ fn remember(lines: &mut Lines, text: &str, file: Option<&PathBuf>) {
     }
     let kept = lines.add_history_entry(text);
     if let (Ok(true), Some(file)) = (kept, file) {
-        let folder = file.parent().map_or(Ok(()), fs::create_dir_all);
+        // rustyline makes the file itself private.
+        let create = |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        let folder = file.parent().map_or(Ok(()), create);
         let saved = folder
             .map_err(ReadlineError::from)
             .and_then(|()| lines.append_history(file));

@@ -9,6 +9,7 @@ use crate::arguments;
 use crate::command::Command;
 use crate::failure::Failure;
 use crate::output::{Format, Output};
+use crate::redact::{HIDDEN, suggests_credentials};
 
 /// A line, with the options that every command takes here.
 #[derive(Debug, Parser)]
@@ -98,16 +99,27 @@ pub(super) fn read(text: &str, output: &Output) -> Result<(Line, Output), Failur
 
 /// Whether a line may be remembered: nobody's password can stand there. Behind a command that does not exist, there may be one.
 pub(super) fn is_to_be_kept(text: &str) -> bool {
-    let words = words::split(text).unwrap_or_default();
     let definition = definition();
-    let commands = words
-        .iter()
-        .filter_map(|word| definition.find_subcommand(word));
-    let commands: Vec<_> = commands.map(clap::Command::get_name).collect();
-    let names = ["--auth", "--to-auth"];
-    let is_auth = |word: &String| names.iter().any(|name| word.starts_with(name));
-    let has_auth = commands.contains(&"addauth") || words.iter().any(is_auth);
-    !commands.is_empty() && !has_auth
+    let is_safe = |line: &str| {
+        let words = words::split(line).unwrap_or_default();
+        let is_command = |word: &String| definition.find_subcommand(word).is_some();
+        words.iter().any(is_command) && !words.iter().any(|word| suggests_credentials(word))
+    };
+    // Pasted text has several lines.
+    let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+    !text.trim().is_empty() && lines.all(is_safe)
+}
+
+/// Returns a line as `history` lists it: without its arguments if they may hold a password.
+pub(super) fn redacted(text: &str) -> String {
+    if is_to_be_kept(text) {
+        return text.to_owned();
+    }
+    let first = text.split_whitespace().next().unwrap_or_default();
+    match definition().find_subcommand(first) {
+        Some(_) => format!("{first} {HIDDEN}"),
+        None => HIDDEN.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -116,7 +128,13 @@ mod tests {
 
     #[test]
     fn lines_with_passwords_are_not_kept() {
-        for line in ["ls /", "-o json get /a", "lock /a -- ./work"] {
+        for line in [
+            "ls /",
+            "-o json get /a",
+            "lock /a -- ./work",
+            "setAcl /a auth::cdrwa",
+            "ls /\n\nls /auth",
+        ] {
             assert!(is_to_be_kept(line), "{line}");
         }
         for line in [
@@ -126,6 +144,11 @@ mod tests {
             "adauth digest bob:secret",
             "lock /a --auth digest:bob:secret",
             "diff /a --to zk9 --to-auth digest:bob:secret",
+            "lock /a --auth=token:secret",
+            "setAcl /a auth:bob:secret:cdrwa",
+            "setAcl /a auth::r,auth:bob:secret:cdrwa",
+            "create /a --acl=digest:bob:hash:cdrwa",
+            "ls /\nadauth token secret",
         ] {
             assert!(!is_to_be_kept(line), "{line}");
         }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
+use secrecy::ExposeSecret as _;
 use tokio::process::Command as Process;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -320,7 +321,8 @@ impl State {
             }
             Line::History => {
                 let first = self.history.len().saturating_sub(SHOWN);
-                let lines = &self.history[first..];
+                let lines = self.history[first..].iter();
+                let lines: &Vec<_> = &lines.map(|text| line::redacted(text)).collect();
                 output.print(&answer::History { first, lines })?;
                 0
             }
@@ -389,7 +391,7 @@ impl State {
         let credentials: Vec<_> = settings
             .auth
             .iter()
-            .map(|(scheme, auth)| format!("{scheme}:{auth}"))
+            .map(|(scheme, auth)| format!("{scheme}:{}", auth.expose_secret()))
             .collect();
         let unstarted = |error| {
             Failure::new(format!(

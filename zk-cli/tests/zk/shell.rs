@@ -1,6 +1,9 @@
 //! `zk shell`, at a terminal and with scripts.
 
+use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
@@ -127,6 +130,67 @@ fn lines_are_remembered_and_done_again() {
     });
     terminal.press("\r");
     terminal.shows("n-0000000001\nzookeeper\n");
+}
+
+#[test]
+fn history_file_is_private_and_has_no_passwords() {
+    let (world, home) = (Fixture::start(), TempDir::new().unwrap());
+    let mut terminal = shell(&world, &home);
+    terminal.press("addauth digest bob:hunter2\rcreate /a x auth:bob:hunter2:cdrwa\r");
+    terminal.press("setAcl /a world:anyone:r,auth:bob:hunter2:cdrwa\rls /\rquit\r");
+    assert_eq!(terminal.ended(), 0);
+    let file = home.path().join("zk/history");
+    let history = std::fs::read_to_string(&file).unwrap();
+    assert!(history.ends_with("ls /\nquit\n"), "{history}");
+    assert!(!history.contains("hunter2"), "{history}");
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
+}
+
+#[test]
+fn passwords_appear_neither_in_errors_nor_in_the_history_listing() {
+    let world = Fixture::start();
+    let script = "addauth digest bob:hunter2\n\
+                  addauth digest bob hunter2\n\
+                  setAcl /a auth:bob:pass,hunter2:cdrwa\n\
+                  setAcl /a auth:bob:@hunter2\n\
+                  setAcl /a -v auth:bob:hunter2:cdrwa\n\
+                  create /a some data auth:bob:hunter2:cdrwa\n\
+                  redo 0\n\
+                  history\n";
+    let ran = world.zk_with(script.as_bytes(), &["shell"]);
+    assert_eq!(ran.err.lines().count(), 5, "{}", ran.err);
+    assert!(ran.out().contains("7 - history"), "{}", ran.out());
+    let mut shown = ran.out() + &ran.err;
+    for words in [
+        &["--auth", "digest", "bob:hunter2", "ls", "/"][..],
+        &["ls", "/", "digest:bob:hunter2"],
+        &["lock", "/a", "--auth=digest:bob", "hunter2"],
+    ] {
+        let ran = world.zk(words);
+        assert_eq!(ran.status, 2, "{}", ran.err);
+        shown += &ran.err;
+    }
+    assert!(
+        !shown.contains("hunter2") && !shown.contains('@'),
+        "{shown}"
+    );
+}
+
+#[test]
+fn cve_2016_5017_shell_handles_lines_of_any_length() {
+    let world = Fixture::start();
+    let long = "x".repeat(2 << 20);
+    let script = format!("{long}\nget /{long}\ncreate /a '{long}\ncreate /after\n");
+    let mut shell = zk(world.addr, &["shell"]);
+    // Files, because the errors would fill a pipe while the script is still being written.
+    let dir = TempDir::new().unwrap();
+    let (input, errors) = (dir.path().join("script"), dir.path().join("errors"));
+    std::fs::write(&input, script).unwrap();
+    shell.stdin(File::open(input).unwrap());
+    shell.stderr(File::create(errors).unwrap());
+    assert_eq!(shell.output().unwrap().status.code(), Some(2));
+    assert_eq!(world.text(&["ls", "/"]), "after\nzookeeper\n");
 }
 
 #[test]

@@ -1,0 +1,19 @@
+//! Recognises arguments that may hold a password, so that errors and the shell's history omit them.
+//!
+//! The test is textual, because a command line that does not parse is the one that gets quoted.
+
+/// Stands in for text that is not shown.
+pub(crate) const HIDDEN: &str = "<hidden>";
+
+/// Returns whether an argument holds credentials, or suggests that another one does.
+pub(crate) fn suggests_credentials(argument: &str) -> bool {
+    let argument = argument.to_ascii_lowercase();
+    let names = ["addauth", "digest", "--auth", "--to-auth"];
+    // `auth::cdrwa` is an ACL entry without a password.
+    let has_id = |(at, scheme): (usize, &str)| !argument[at + scheme.len()..].starts_with(':');
+    names.contains(&&*argument)
+        || argument.starts_with("--auth=")
+        || argument.starts_with("--to-auth=")
+        || argument.contains("digest:")
+        || argument.match_indices("auth:").any(has_id)
+}
