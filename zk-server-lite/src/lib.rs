@@ -100,7 +100,9 @@ mod faults;
 mod four_letter;
 mod net;
 mod restore;
+mod secret;
 mod server;
+mod summary;
 
 pub use config::{
     EnsembleConfig, MemberConfig, ServerConfig, SnapshotCompression, Whitelist, zoo_cfg,
@@ -108,6 +110,7 @@ pub use config::{
 pub use driver::halt::Failure;
 pub use ensemble::{ZkEnsemble, ZkEnsembleBuilder};
 pub use faults::{AfterSwallow, Fault, Operation, Requests};
+pub use secret::Secret;
 pub use server::{
     Connecting, InProcessStream, Network, NetworkStream, StartError, StoppedServer, ZkServer,
     ZkServerBuilder,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use zk_proto::Zxid;
@@ -16,6 +16,7 @@ use super::inbox::{Inbox, Incoming};
 use super::network::Network;
 use super::sockets::{Addresses, HostPort, MemberPorts, Sockets};
 use super::store::{MemberDir, MemberStore};
+use crate::Secret;
 use crate::config::{EnsembleConfig, ServerConfig};
 use crate::driver::clock::wall_ms;
 use crate::driver::disk::describe;
@@ -26,7 +27,6 @@ use crate::driver::shared::Shared;
 use crate::driver::snapshots::Snapshots;
 use crate::pipeline::{Database, ImageReader, Order, PeerEvent};
 use crate::server::StartError;
-use crate::session::password::{Secret, secret_of};
 use crate::storage::{Disk, StorageError};
 use crate::time::Time;
 
@@ -129,6 +129,13 @@ impl Seat {
             };
             (ServerId(member.id), ports)
         });
+        if config.session_secret.is_none() {
+            tracing::warn!(
+                "zkServerLite.sessionSecret is not set: session passwords can be computed from \
+                 session ids, so any client can hijack a session. Set the same secret on all \
+                 members once none of them runs Apache ZooKeeper"
+            );
+        }
         let addresses = Addresses {
             me: ServerId(config.my_id),
             members: members.collect(),
@@ -147,7 +154,7 @@ impl Seat {
                 init: config.init_limit,
                 sync: config.sync_limit,
             },
-            secret: config.session_secret.as_deref().map(secret_of),
+            secret: config.session_secret.clone(),
         })
     }
 
@@ -204,6 +211,10 @@ impl Seat {
 }
 
 impl Peers {
+    pub(crate) fn id(&self) -> ServerId {
+        self.seat.id
+    }
+
     /// Takes what the engine wants to have done, while its lock is held: so the order stays.
     pub(crate) fn submit(&self, orders: &mut Vec<Order>, deadline: Option<Time>) {
         // Each lock is taken once for all orders.
@@ -267,9 +278,10 @@ impl Peers {
     /// Starts the threads.
     pub(crate) fn start(
         shared: &Arc<Shared>,
-        store: MemberStore,
+        mut store: MemberStore,
         disk: Arc<dyn Disk>,
     ) -> std::io::Result<MemberThreads> {
+        store.record_fsyncs(Arc::clone(&shared.metrics.fsync));
         let log_dir = store.log_dir().to_owned();
         let snapshots = Arc::new(Snapshots::new(
             disk,
@@ -560,7 +572,9 @@ fn do_jobs(
             Job::Rebuild => {
                 // It would remove a snapshot that is being written.
                 let _held = files.snapshots.hold();
+                let start = Instant::now();
                 let read = files.store.rebuild();
+                shared.metrics.recovery.add(start.elapsed());
                 read.map(|database| Some(PeerEvent::Rebuilt(Box::new(database))))
             }
         };

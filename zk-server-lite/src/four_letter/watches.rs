@@ -27,10 +27,22 @@ fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Halted> 
     })
 }
 
+/// Escapes control characters. Watched paths are not validated, so one could forge lines.
+fn escaped(path: &str) -> String {
+    let mut text = String::with_capacity(path.len());
+    for char in path.chars() {
+        match char.is_control() {
+            true => text.extend(char.escape_default()),
+            false => text.push(char),
+        }
+    }
+    text
+}
+
 pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
     let mut by_path: BTreeMap<String, Vec<SessionId>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
-        by_path.entry(path).or_default().push(session);
+        by_path.entry(escaped(&path)).or_default().push(session);
     }
     let mut text = String::new();
     for (path, sessions) in by_path {
@@ -46,7 +58,10 @@ pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
 pub(super) fn wchc(shared: &Shared) -> Result<String, Halted> {
     let mut by_session: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
-        by_session.entry(session).or_default().insert(path);
+        by_session
+            .entry(session)
+            .or_default()
+            .insert(escaped(&path));
     }
     let mut text = String::new();
     for (session, paths) in by_session {
@@ -92,12 +107,19 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
         sessions.entry(deadline).or_default().push(line);
     }
     let mut text = String::new();
-    put_sets(
-        "SessionTracker dump:\nSession Sets",
-        &sessions,
-        date,
-        &mut text,
-    );
+    let tracks_sessions = shared.lock()?.engine.tracks_sessions();
+    if tracks_sessions {
+        let title = "SessionTracker dump:\nSession Sets";
+        put_sets(title, &sessions, date, &mut text);
+    } else {
+        // Only the leader knows the deadlines. This is the format of Apache ZooKeeper's learners.
+        let sessions = shared.sessions()?;
+        let count = sessions.len();
+        let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({count}):");
+        for (session, timeout_ms) in sessions {
+            let _ = writeln!(text, "0x{:x}\t{timeout_ms}ms", session.0);
+        }
+    }
     let mut ephemerals: BTreeMap<SessionId, Vec<String>> = BTreeMap::new();
     let rows = shared.rows(|locked, last: Option<&(SessionId, String)>| {
         let last = last.map(|(session, path)| (*session, path.as_str()));
@@ -117,8 +139,10 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
             let _ = writeln!(text, "\t{path}");
         }
     }
-    let title = "Connections dump:\nConnections Sets";
-    put_sets(title, &connections, date, &mut text);
+    if tracks_sessions {
+        let title = "Connections dump:\nConnections Sets";
+        put_sets(title, &connections, date, &mut text);
+    }
     Ok(text)
 }
 

@@ -56,8 +56,8 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::frame::DEFAULT_MAX_FRAME;
 use zk_proto::{SessionId, Zxid};
 
+use crate::Secret;
 use crate::session::ids::SessionIds;
-use crate::session::password;
 use crate::time::Time;
 use crate::tree::DataTree;
 use membership::Membership;
@@ -101,7 +101,7 @@ pub struct EngineConfig {
     /// `skipACL`.
     pub skip_acl: bool,
     /// `DigestAuthenticationProvider.superDigest`: `user:hash`.
-    pub super_digest: Option<String>,
+    pub super_digest: Option<Secret>,
     /// `DigestAuthenticationProvider.enabled`.
     pub digest_auth: bool,
     /// `globalOutstandingLimit`: requests in process above which busy connections are not read.
@@ -117,7 +117,7 @@ pub struct EngineConfig {
     /// `znode.container.maxNeverUsedIntervalMs`; zero means never.
     pub container_max_never_used: Duration,
     /// The secret of the data directory, for session passwords. `None`: they are those of Apache ZooKeeper, which everybody can know.
-    pub secret: Option<password::Secret>,
+    pub secret: Option<Secret>,
     /// How much work a call does before it leaves the rest to [`Engine::go_on`].
     pub piece: Work,
 }
@@ -144,7 +144,7 @@ impl Default for EngineConfig {
             container_check_interval: Duration::from_secs(60),
             container_max_per_minute: 10_000,
             container_max_never_used: Duration::ZERO,
-            secret: Some([0; 32]),
+            secret: Some([0; 32].into()),
             piece: Budget::PIECE,
         }
     }
@@ -172,6 +172,7 @@ impl Engine {
     #[must_use]
     pub fn new(config: EngineConfig, mut database: Database, now: Time) -> Self {
         database.settle();
+        let has_mismatch = database.digest_mismatch().is_some();
         let Database {
             tree,
             sessions,
@@ -182,9 +183,11 @@ impl Engine {
         let session_ids = SessionIds::new(config.server_id, config.session_start, &known.collect());
         let config = Arc::new(config);
         let preparation = Preparation::new(Arc::clone(&config), &tree, &sessions, now);
+        let mut replica = Replica::new(Arc::clone(&config), tree, sessions, session_ids);
+        replica.counters.digest_mismatches = has_mismatch.into();
         Self {
-            safe: tree.last_zxid(),
-            replica: Replica::new(Arc::clone(&config), tree, sessions, session_ids),
+            safe: replica.tree.last_zxid(),
+            replica,
             preparation: Some(preparation),
             membership: None,
             looking: None,

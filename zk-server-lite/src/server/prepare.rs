@@ -4,8 +4,10 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::stopped::MemoryState;
+use crate::Secret;
 use crate::config::ServerConfig;
 use crate::config::literal::absolute;
 use crate::driver::clock::Clock;
@@ -17,7 +19,7 @@ use crate::ensemble::{MemberThreads, Peers, Seat};
 use crate::net::accept::Port;
 use crate::net::poller;
 use crate::pipeline::{Database, Engine, EngineConfig};
-use crate::storage::{Disk, SessionSecret};
+use crate::storage::{Disk, random_session_secret};
 
 /// Why a server did not start. The text contains the reason of the operating system.
 #[derive(Clone, thiserror::Error)]
@@ -66,7 +68,8 @@ pub(super) struct Prepared {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
     pub(super) poller: poller::Prepared,
-    pub(super) secret: [u8; 32],
+    /// The session secret of a server that has no directory to keep it in.
+    pub(super) secret: Option<Secret>,
     pub(super) store: Option<Store>,
     /// The threads of a member of an ensemble.
     pub(super) member: Option<MemberThreads>,
@@ -99,16 +102,19 @@ pub(super) fn prepare(
     // Not from a clock, which may show the same time again: a machine without one, a restored image.
     let session_start = getrandom::u64().map_err(StartError::system("get randomness"))?;
     if let (Some(seat), Some(dir)) = (seat, config.data_dir.clone()) {
+        let start = Instant::now();
         let (store, database, zab) = seat
             .open(Arc::clone(&disk), &dir, &config, clock.now())
             .map_err(StartError::Storage)?;
+        let took = start.elapsed();
         let settings = EngineConfig {
             server_id: seat.server_id(),
-            ..config.engine(seat.secret, session_start)
+            ..config.engine(seat.secret.clone(), session_start)
         };
         let engine = Engine::join(settings, database, zab, clock.now());
         let locked = Locked::new(engine, Box::new(MemoryJournal));
         let mut shared = Shared::new(locked, alarm, clock, config);
+        shared.metrics.recovery.add(took);
         let peers = seat.take(Arc::clone(&disk));
         shared.peers = Some(peers.map_err(StartError::system("open the ports for other members"))?);
         let shared = Arc::new(shared);
@@ -119,7 +125,7 @@ pub(super) fn prepare(
             shared,
             address,
             poller,
-            secret: seat.secret.unwrap_or_default(),
+            secret: None,
             store: None,
             member: Some(member),
         });
@@ -148,7 +154,7 @@ pub(super) fn prepare(
             "opening the data directory"
         );
         let opened = open::open(&config, &dir, disk).map_err(StartError::Storage)?;
-        let (secret, took) = (opened.secret, opened.took);
+        let (secret, took) = (opened.secret.clone(), opened.took);
         let (database, journal, mut store, log) = opened.into_parts(&config);
         let shared = serve(database, secret, journal, config);
         shared.metrics.recovery.add(took);
@@ -159,7 +165,7 @@ pub(super) fn prepare(
             shared,
             address,
             poller,
-            secret,
+            secret: None,
             store: Some(store),
             member: None,
         });
@@ -167,16 +173,16 @@ pub(super) fn prepare(
     let (database, secret) = match memory_state {
         Some(memory_state) => (memory_state.database, memory_state.secret),
         None => {
-            let secret = SessionSecret::random().map_err(StartError::system("get randomness"))?;
-            (Database::empty(config.extended_types), *secret.bytes())
+            let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
+            (Database::empty(config.extended_types), secret)
         }
     };
-    let shared = serve(database, secret, Box::new(MemoryJournal), config);
+    let shared = serve(database, secret.clone(), Box::new(MemoryJournal), config);
     Ok(Prepared {
         shared,
         address,
         poller,
-        secret,
+        secret: Some(secret),
         store: None,
         member: None,
     })
