@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::failure::{Outcome, Tried};
 use crate::goals::Verdict;
 use crate::procfs;
-use crate::recipes::{self, Load, Recipe};
+use crate::recipes::{Load, Recipe};
 use crate::sample::{Sample, Spread};
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
@@ -81,7 +81,8 @@ pub(crate) fn run(
             let scratch = tempfile::Builder::new().prefix("server-").tempdir_in(dir);
             let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
             let (server, _) = Server::start(*kind, programs, scratch.path(), forcing)?;
-            let lock = workload::named("lock-8").expect("a known workload");
+            let contenders = plan.contenders;
+            let lock = Workload::Lock { contenders };
             let step = || Ok(lock.run(server.target(), warm_up::STEP)?.sample.rate);
             warm_up::until_stable(format!("{kind}, {forcing}"), warm_up::minimum(*kind), step)?;
             let mut pair = [RAW, SDK].map(|way| Row {
@@ -93,13 +94,7 @@ pub(crate) fn run(
             for round in 0..plan.rounds {
                 bar.set_message(format!("{kind}, {forcing}: round {}", round + 1));
                 let target = server.target();
-                pair[0].samples.push(
-                    Workload::Lock {
-                        contenders: plan.contenders,
-                    }
-                    .run(target, plan.span)?
-                    .sample,
-                );
+                pair[0].samples.push(lock.run(target, plan.span)?.sample);
                 pair[1]
                     .samples
                     .push(sdk(target.addr, plan.contenders, plan.span)?);

@@ -211,8 +211,8 @@ impl Client {
     ///
     /// Only evidence that a quorum has confirmed extends the deadline; replies to pings and reads
     /// do not. On a session that does not write, it therefore runs down to zero unless a
-    /// [`quorum_heartbeat`](Self::quorum_heartbeat) is held. With one, it stays between about 40%
-    /// and 100% of the session timeout. It keeps counting down through a lost connection, and is
+    /// [`quorum_heartbeat`](Self::quorum_heartbeat) is held. With one, it stays above a third of
+    /// the session timeout on a healthy connection. It keeps counting down through a lost connection, and is
     /// zero without a session or while the client closes.
     ///
     /// Stop work under a lock when this reaches zero. [`Lost`](SessionState::Lost) comes later.

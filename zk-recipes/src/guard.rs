@@ -25,6 +25,9 @@ use crate::revocation::Revocations;
 /// Give it to the resource that is protected, and let that refuse a smaller one than it has seen: then a holder that was paused
 /// beyond its session cannot do harm when it wakes. It is the zxid that created the holder's node.
 ///
+/// Tokens therefore restart when an ensemble is wiped, and go back when it is restored from a
+/// backup. Stop all holders and reset the resource's largest token as part of such a restore.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -220,7 +223,8 @@ impl Guard {
     }
 
     /// For how much longer nobody else can hold this, even if no server answers any more; zero once another client may hold it, and
-    /// once it is lost. With each answer from a server the time begins anew, so ask again before each step of the work.
+    /// once it is lost. Quorum heartbeats keep it above a third of the session timeout, so check it
+    /// again before each step of the work.
     ///
     /// It makes no request and never waits: it can be asked on any thread. This is how work that blocks its thread, which
     /// [`run`](Self::run) cannot stop, learns that it has to stop. `is_held` is stricter, since it is false at every lost connection.
@@ -356,9 +360,9 @@ impl Guard {
     /// Runs `work` for as long as nobody else can hold this; then drops it, at the await point where it is, and says why. A request
     /// of the client can be given as it is.
     ///
-    /// A lost connection alone interrupts nothing. Servers give away what is held once they have not heard from this client for the
-    /// session timeout; so the work ends a session timeout after the newest answered request (or ping) was *sent*, unless
-    /// another one is answered before. [`run_until`](Self::run_until) ends it earlier or later.
+    /// A lost connection alone interrupts nothing. The work stops at the session's
+    /// [safety deadline](Client::safe_for), the earliest moment at which the ensemble could expire
+    /// it. [`run_until`](Self::run_until) stops it earlier or later.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -379,8 +383,8 @@ impl Guard {
     /// spawned is not stopped at all, neither tasks nor `spawn_blocking`: abort it from a value that is dropped with the work
     /// (a `JoinSet`, say), or have it ask [`safe_for`](Self::safe_for) of a [`watcher`](Self::watcher) before each step.
     ///
-    /// This holds as far as clocks run at one speed and the server that answers speaks for its ensemble: one that is cut off from
-    /// its leader answers for a little longer, and one that dies may not have told its leader of the last request. What must never be done twice needs the [token](Self::fencing_token).
+    /// The deadline holds through any partition, under [some assumptions](Client::safe_for#assumptions).
+    /// What must never happen twice also needs the [token](Self::fencing_token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -106,14 +106,14 @@
 //! * **Suspended**: the connection is lost, or leads to a server that is cut off from its ensemble. The session may still
 //!   live, and nobody else has the lock yet. When the connection is back with the same session, the guard reads its node
 //!   and is held again.
-//! * **Unsafe**: a session timeout has passed since the client sent the newest request that was answered. From now on
+//! * **Unsafe**: the [safety deadline](zk_client::Client::safe_for) has passed without a quorum confirming the session. From now on
 //!   another client may have the lock. This is when [`run`](Guard::run) stops the work;
 //!   [`run_until`](Guard::run_until) takes another of the steps.
 //! * **Lost**: the session is over, as a server or the client's own clock says, or the node was deleted. The guard stays
 //!   lost. The client opens a new session; a new `acquire` starts at the end of the queue.
 //!
 //! A client cannot stop work in a process that is paused or on a thread that is blocked. Nor can it notice that its clock
-//! runs slow, or that the server which answers it was cut off a moment ago. In these cases only the resource can tell the
+//! runs slow. In these cases only the resource can tell the
 //! old holder from the new one: it has to refuse a smaller [fencing token](FencingToken) than it has seen.
 //!
 //! # Cancellation

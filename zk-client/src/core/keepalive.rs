@@ -5,7 +5,7 @@
 //! | moment | counted from | why |
 //! |---|---|---|
 //! | connection dead: 2/3 of the timeout | what was heard last | ZooKeeper's own rule (client-protocol, 15.2) |
-//! | session unsafe: the timeout | when the newest request that is answered was **sent** | the server's clock began anew when that came in, which is not before it was sent; an answer may have been long on its way |
+//! | session unsafe, as far as this server knows: the timeout | when the newest request that is answered was **sent** | the server's clock began anew when that came in, which is not before it was sent; an answer may have been long on its way |
 //! | session in doubt | the connection is dead, or the session unsafe | whichever comes first |
 //! | session given up: 4/3 of the timeout | what was heard last | ZooKeeper's own rule again; later than doubt on purpose, for requests that no answer came back of keep a session as well |
 

@@ -13,7 +13,7 @@ use super::hold_state::{HoldState, Loss};
 /// | | when | who else may hold |
 /// |---|---|---|
 /// | `Suspended` | the connection is lost or silent, or leads to a server that is cut off | nobody yet |
-/// | `Unsafe` | a session timeout after the newest answered request was sent | somebody, from now on |
+/// | `Unsafe` | the [safety deadline](zk_client::Client::safe_for) passes | somebody, from now on |
 /// | `Lost` | the session is known to be over; by the client's own clock, 4/3 of the timeout after the last word | somebody |
 ///
 /// A doubt that ends before the chosen moment interrupts nothing.
