@@ -494,7 +494,7 @@ impl<'b> Logical<'b> {
             // Made by a session of ours that is over: the node is about to vanish. Help it, and start afresh.
             client
                 .reaper()
-                .push(Job::delete(node.full().to_owned(), ANY_VERSION, None));
+                .push(Job::delete_unique(node.full().to_owned()));
             self.id = Some(protected::another(id));
             // Whatever else wears the old UUID is the worker's.
             self.ticket = None;

@@ -4,9 +4,12 @@
 //! must not know why a node is deleted; the background worker of guaranteed deletes is `reaper`.
 
 use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
 
-use zk_proto::session::{DeleteRequest, MultiOp, MultiRequest, MultiResponse, MultiResult};
-use zk_proto::{ErrorCode, OpCode};
+use zk_proto::session::{
+    DeleteRequest, MultiOp, MultiRequest, MultiResponse, MultiResult, StatResponse,
+};
+use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::call::{Call, ViewPath};
 use super::children::names;
@@ -15,7 +18,7 @@ use super::{into_future, join};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::reaper::queue::{Job, may_pass};
-use crate::retry::{Budget, Repeat};
+use crate::retry::{Budget, Repeat, Verdict};
 use crate::schema::Act;
 
 /// How often a recursive delete starts again because others put new children in, before it reports `NOT_EMPTY`.
@@ -50,7 +53,13 @@ pub struct Delete<'a> {
     guaranteed: bool,
     with_children: bool,
     batch: usize,
+    identity: Identity,
+    unique_name: bool,
 }
+
+/// The czxid of the node to delete, once it is known. Shared by all attempts, including the
+/// background worker's, so that a retry spares a node that was created at the same path since.
+pub(crate) type Identity = Arc<OnceLock<Zxid>>;
 
 /// Why a delete was refused before it was sent.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -70,6 +79,8 @@ impl<'a> Delete<'a> {
             guaranteed: false,
             with_children: false,
             batch: BATCH_NODES,
+            identity: Identity::default(),
+            unique_name: false,
         }
     }
 
@@ -86,8 +97,33 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Allows a repeat after an attempt of unknown outcome; a node that is not there is success. Use it only for paths that
-    /// nobody else creates again: a repeat would delete their node.
+    /// Deletes the node only if this is its [`czxid`](zk_proto::Stat::czxid). Another node at the
+    /// path is reported as `NoNode`.
+    ///
+    /// ZooKeeper cannot check this atomically, so every attempt syncs and reads the node first. A
+    /// node that replaces it between that read and the delete is still deleted, and so is a node
+    /// whose ACL forbids the read.
+    pub fn czxid(self, czxid: Zxid) -> Self {
+        self.with_identity(Arc::new(czxid.into()))
+    }
+
+    pub(crate) fn with_identity(mut self, identity: Identity) -> Self {
+        self.identity = identity;
+        self
+    }
+
+    /// Declares that no other node will ever have this path, for example because it contains a
+    /// UUID. [Idempotent](Self::idempotent) and [guaranteed](Self::guaranteed) deletes then skip
+    /// the sync and the read before each attempt.
+    pub fn unique_name(mut self) -> Self {
+        self.unique_name = true;
+        self
+    }
+
+    /// Allows a retry after an attempt with an unknown outcome. A missing node is success.
+    ///
+    /// The node is read before the first attempt, and retries delete only that node, as with
+    /// [`czxid`](Self::czxid).
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self.quietly = true;
@@ -97,8 +133,8 @@ impl<'a> Delete<'a> {
     /// Hands the node to a background worker of the client if the connection or the retry policy gives out, or if the
     /// future is dropped: the worker repeats until the node is gone, the server refuses (`BAD_VERSION`, `NOT_EMPTY`,
     /// `NO_AUTH`), or the client is closed; in a view [of one session](Client::with_session) also until that is over. The error is
-    /// reported all the same. Without a version, use it only for paths that nobody else creates again: the worker would delete
-    /// their node.
+    /// reported all the same. Like an [idempotent](Self::idempotent) delete, it spares a node that
+    /// was created at the path after the first attempt.
     ///
     /// [With children](Self::with_children) the worker deletes the whole subtree, as this delete does: what others put in meanwhile goes,
     /// too, and what a [schema](Client::with_schemas) protects is refused.
@@ -161,10 +197,12 @@ impl<'a> Delete<'a> {
             .then(|| self.client.reaper().ticket(self.job(&path)));
         let mut budget = self.client.budget();
         let mut begun = false;
-        let done = if self.with_children {
+        let done = if self.checks_identity() {
+            self.checked(&path, &mut budget, &mut begun).await
+        } else if self.with_children {
             self.sweep(&path, &mut budget, &mut begun).await
         } else {
-            self.one(&path, &mut budget).await
+            delete(self.client, &path, self.version, self.repeat(), &mut budget).await
         };
         // An answer, good or bad, leaves the worker nothing to do.
         let answered = done
@@ -184,24 +222,90 @@ impl<'a> Delete<'a> {
     /// The same for the worker.
     fn job(&self, path: &ViewPath<'_>) -> Job {
         let view = self.client.view();
+        let identity = self.checks_identity().then(|| Arc::clone(&self.identity));
         if self.with_children {
             return Job::Sweep {
                 view: Box::new(view.for_deletes()),
                 path: path.shown().to_owned(),
                 version: self.version,
                 batch: self.batch,
+                identity,
             };
         }
-        Job::delete(path.full().to_owned(), self.version, view.session())
+        Job::Delete {
+            path: path.full().to_owned(),
+            version: self.version,
+            only_in: view.session(),
+            identity,
+        }
     }
 
-    async fn one(&self, path: &ViewPath<'_>, budget: &mut Budget) -> Result<(), Error> {
-        let repeat = if self.idempotent {
+    fn repeat(&self) -> Repeat {
+        if self.idempotent {
             Repeat::Always
         } else {
             Repeat::IfNotDone
+        }
+    }
+
+    fn checks_identity(&self) -> bool {
+        let is_retried = self.idempotent || self.guaranteed;
+        self.identity.get().is_some() || (is_retried && !self.unique_name)
+    }
+
+    /// Configures one attempt of a background job. `None` stands for a unique name.
+    pub(crate) fn for_job(mut self, identity: Option<&Identity>) -> Self {
+        self.unique_name = identity.is_none();
+        self.with_identity(identity.cloned().unwrap_or_default())
+            .idempotent()
+    }
+
+    /// Deletes the node, checking its identity before every attempt. Sets `begun` once an attempt
+    /// may have taken effect.
+    async fn checked(
+        &self,
+        path: &ViewPath<'_>,
+        budget: &mut Budget,
+        begun: &mut bool,
+    ) -> Result<(), Error> {
+        let request = DeleteRequest {
+            path: path.full().into(),
+            version: self.version,
         };
-        delete(self.client, path, self.version, repeat, budget).await
+        loop {
+            let checked = self.check_identity(path, budget).await;
+            checked.map_err(|error| error.about(OpCode::DELETE, Some(path.shown().to_owned())))?;
+            if self.with_children {
+                return self.sweep(path, budget, begun).await;
+            }
+            let call = Call::new(self.client, OpCode::DELETE, Some(path));
+            let Err(error) = call.once(budget, &request).await else {
+                return Ok(());
+            };
+            *begun |= error.outcome() != Outcome::NotDone;
+            if let Verdict::GiveUp(error) = budget.next(error, self.repeat()).await {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Fails with `NoNode` unless the node at the path is the one to delete.
+    async fn check_identity(&self, path: &ViewPath<'_>, budget: &mut Budget) -> Result<(), Error> {
+        // A lagging server could still show a node that has been replaced.
+        let sync = Call::read(self.client, OpCode::SYNC, Some(path));
+        sync.send_in(budget, &path.request()).await?;
+        let exists = Call::read(self.client, OpCode::EXISTS, Some(path));
+        let found = match exists.send_in(budget, &path.unwatched()).await {
+            Ok(reply) => reply.decode::<StatResponse>("StatResponse")?.stat.czxid,
+            // A delete needs no permission on the node itself.
+            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        if *self.identity.get_or_init(|| found) == found {
+            Ok(())
+        } else {
+            Err(Error::server(OpCode::DELETE, None, ErrorCode::NO_NODE))
+        }
     }
 
     /// Lists and deletes until the node itself is gone. `begun`: something below it is.

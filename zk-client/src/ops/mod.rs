@@ -21,7 +21,7 @@ mod children;
 mod create;
 mod create_options;
 mod data;
-mod delete;
+pub(crate) mod delete;
 mod explain;
 mod multi;
 mod multi_read;

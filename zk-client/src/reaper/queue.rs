@@ -8,6 +8,8 @@ use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
 use crate::error::Error;
+use crate::ops::ANY_VERSION;
+use crate::ops::delete::Identity;
 use crate::view::View;
 
 /// Something that must be gone. Paths are the server's, without regard to any view, unless the job has one.
@@ -21,6 +23,8 @@ pub(crate) enum Job {
         version: i32,
         /// The only session in which it may be deleted; any if none is given.
         only_in: Option<SessionId>,
+        /// Which node at the path to delete; `None` if the name is unique.
+        identity: Option<Identity>,
     },
     /// Delete this node with all below it.
     Sweep {
@@ -32,6 +36,8 @@ pub(crate) enum Job {
         version: i32,
         /// How many nodes one transaction deletes.
         batch: usize,
+        /// Which node at the path to delete; `None` if the name is unique.
+        identity: Option<Identity>,
     },
     /// Find the node that a protected create with this UUID may have made, and delete it.
     Find {
@@ -43,11 +49,13 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    pub(crate) fn delete(path: String, version: i32, only_in: Option<SessionId>) -> Self {
+    /// Deletes a node with a unique name, at any version and in any session.
+    pub(crate) fn delete_unique(path: String) -> Self {
         Self::Delete {
             path,
-            version,
-            only_in,
+            version: ANY_VERSION,
+            only_in: None,
+            identity: None,
         }
     }
 

@@ -9,6 +9,7 @@ use zk_proto::ZPath;
 use super::queue::{Job, Unsettled, may_pass};
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
+use crate::ops::delete::Identity;
 use crate::ops::{ANY_VERSION, join, protected};
 use crate::view::View;
 
@@ -27,6 +28,10 @@ impl Client {
     /// is gone, the server refuses for good, or the client is closed. For `Drop`: never blocks, never fails, needs no
     /// runtime. The worker's queue is unbounded, so give it only nodes that you created.
     ///
+    /// The worker deletes the node that it finds on its first attempt, and spares any later one.
+    /// For an ephemeral node whose path other clients reuse, call this on a view
+    /// [of its session](Self::with_session): the worker then stops when that session ends.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,7 +43,20 @@ impl Client {
     /// ```
     pub fn delete_in_background(&self, path: ZPath<'_>) {
         let path = self.view().full(path.as_str().into(), false).into_owned();
-        self.reaper().push(Job::delete(path, ANY_VERSION, None));
+        self.reaper().push(Job::Delete {
+            path,
+            version: ANY_VERSION,
+            only_in: self.view().session(),
+            identity: Some(Identity::default()),
+        });
+    }
+
+    /// Like [`delete_in_background`](Self::delete_in_background), for a node with a
+    /// [unique name](crate::Delete::unique_name). It is deleted without being read first, and
+    /// in any session, even if this view is bound to one.
+    pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
+        let path = self.view().full(path.as_str().into(), false).into_owned();
+        self.reaper().push(Job::delete_unique(path));
     }
 }
 
@@ -126,10 +144,15 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             path,
             version,
             only_in,
+            identity,
         } => {
             let bound = only_in.map(|session| client.with_session(session));
             let delete = bound.as_ref().unwrap_or(client).delete(path);
-            let deleted = delete.version(*version).quietly().send().await;
+            let deleted = delete
+                .version(*version)
+                .for_job(identity.as_ref())
+                .send()
+                .await;
             in_time(deleted, bound.is_some())
         }
         Job::Sweep {
@@ -137,10 +160,15 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             path,
             version,
             batch,
+            identity,
         } => {
             let client = client.with_view(View::clone(view));
             let delete = client.delete(path).with_children().batch(*batch);
-            let deleted = delete.version(*version).quietly().send().await;
+            let deleted = delete
+                .version(*version)
+                .for_job(identity.as_ref())
+                .send()
+                .await;
             in_time(deleted, view.session().is_some())
         }
         Job::Find { parent, id } => {

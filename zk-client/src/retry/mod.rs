@@ -37,7 +37,7 @@
 //! | `set_data`, with or without version | reported: a repeat would bump the version twice, undo a later writer, or see `BAD_VERSION` from our own write |
 //! | `set_data().idempotent()` | repeated; `BAD_VERSION` on a repeat is read back: version + 1 and equal bytes are success |
 //! | `delete`, with or without version | reported: a repeat could delete a node that another client made meanwhile |
-//! | `delete().idempotent()` | repeated; `NO_NODE` is success, as with `quietly` |
+//! | `delete().idempotent()` | repeated if the path still has the same node; `NO_NODE` is success, as with `quietly` |
 //! | `delete().guaranteed()` | reported, and the path goes to the background worker |
 //! | `set_acl`, `reconfig`, `multi` with a write | reported |
 //!

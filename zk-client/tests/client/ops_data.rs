@@ -185,9 +185,8 @@ async fn fs_r18_an_error_speaks_of_all_attempts() {
         (Some(ErrorCode::NO_NODE), Outcome::Unknown)
     );
 
-    fake.fault(OpCode::DELETE, Fault::CutAfter);
+    fake.fault(OpCode::DELETE, Fault::CutBefore);
     let taken = |tree: &mut testkit::fake::Tree| {
-        tree.create("/b", "", CreateMode::Persistent, 0).unwrap();
         tree.set("/b", "theirs", 0).unwrap();
     };
     fake.fault(OpCode::DELETE, Fault::First(Box::new(taken)));
@@ -301,7 +300,8 @@ async fn answers_do_not_enter_the_worker() {
     client.delete_in_background(zpath!("/a/b"));
     fake.until("the background delete", |fake| fake.names("/a").is_empty())
         .await;
-    assert_eq!(fake.count(OpCode::DELETE), 4);
+    // The missing node was noticed before a delete was sent.
+    assert_eq!(fake.count(OpCode::DELETE), 3);
 }
 
 #[tokio::test(start_paused = true)]

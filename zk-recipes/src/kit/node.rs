@@ -24,7 +24,7 @@ use super::setback::Setback;
 /// with room for paths and access lists.
 pub(crate) const MAX_DATA: usize = DEFAULT_MAX_FRAME - (64 << 10);
 /// The version that servers take for any.
-const ANY_VERSION: i32 = -1;
+pub(crate) const ANY_VERSION: i32 = -1;
 
 /// An ephemeral node of ours. Dropped, it is deleted in the background.
 #[derive(Debug)]
@@ -156,7 +156,7 @@ impl OwnNode {
     async fn delete_version(&self, connection: &Connection, version: i32) -> Result<(), Setback> {
         let delete = || {
             let delete = self.client.delete(self.path()).version(version);
-            delete.idempotent().send()
+            delete.unique_name().idempotent().send()
         };
         let mut delete = pin!(connection.writing(delete));
         let deleted = match connection.during(self.session(), delete.as_mut()).await {
@@ -188,7 +188,7 @@ pub(crate) fn is_same(created: &Stat, found: &Stat) -> bool {
 impl Drop for OwnNode {
     fn drop(&mut self) {
         if !self.gone.load(Ordering::Acquire) {
-            self.client.delete_in_background(self.path.as_path());
+            self.client.delete_unique_in_background(self.path.as_path());
         }
     }
 }
