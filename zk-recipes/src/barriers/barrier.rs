@@ -59,6 +59,9 @@ impl DistributedBarrier {
 
     /// Holds up whoever comes from now on. It may be set already.
     ///
+    /// After a lost reply the request is retried, and sets the barrier again if another client has
+    /// removed it meanwhile: Curator's layout leaves no trace of the first attempt.
+    ///
     /// # Errors
     ///
     /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
@@ -77,6 +80,9 @@ impl DistributedBarrier {
     }
 
     /// Lets all go on. It may not be set.
+    ///
+    /// A retry after a lost reply spares a barrier that another client has set again, unless that
+    /// happens between the retry's [check](zk_client::Delete::czxid) and its delete.
     ///
     /// # Errors
     ///

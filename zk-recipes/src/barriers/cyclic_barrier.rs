@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, IntoPath, Outcome};
-use zk_proto::{ZPath, ZPathBuf};
+use zk_proto::{Stat, ZPath, ZPathBuf};
 
 use super::cyclic_member::CyclicMember;
 use super::cyclic_rules::{Joining, Progress, Terms, arrived, is_member, place};
@@ -225,7 +225,7 @@ impl CyclicBarrier {
         };
         let client = self.client.with_session(session);
         loop {
-            let Some((found, version, names)) = self.list(&client).await? else {
+            let Some((found, stat, names)) = self.list(&client).await? else {
                 let create = client.create(&self.members, "").mode(CreateMode::Container);
                 match create.with_container_parents().idempotent().send().await {
                     Err(error) if !error.is_node_exists() => return Err(error.into()),
@@ -270,9 +270,19 @@ impl CyclicBarrier {
             let node = self.members.as_path();
             let node = OwnNode::planned(&client, child(node, &name), session);
             let mut join = client.multi();
-            let _ = join
-                .set_data(&self.members, terms.to_string())
-                .version(version);
+            // The version alone would also match a list that was deleted and created again.
+            if stat.num_children == 0 {
+                // Only a delete can check that a node has no children.
+                join.delete(&self.members).version(stat.version);
+                let list = join.create(&self.members, terms.to_string());
+                list.mode(CreateMode::Container);
+            } else {
+                if let Some(member) = names.first() {
+                    join.check(child(self.members.as_path(), member));
+                }
+                join.set_data(&self.members, terms.to_string())
+                    .version(stat.version);
+            }
             if breaks {
                 progress = progress.skip();
                 let _ = join.set_data(self.path(), progress.to_string()).version(at);
@@ -301,7 +311,8 @@ impl CyclicBarrier {
         }
     }
 
-    /// The terms, their version, and the names of the members, who may have become fewer since; `None` if there is no list.
+    /// The terms, the metadata of their node, and the names of the members, who may have become
+    /// fewer since; `None` if there is no list.
     pub(super) async fn list(&self, client: &Client) -> Result<Option<Listed>, Failure> {
         let mut reads = client.multi_read();
         let terms = reads.get_data(&self.members);
@@ -311,11 +322,7 @@ impl CyclicBarrier {
             (Ok(terms), Ok(names)) => {
                 let found = parsed(Terms::parse(&terms.data))?;
                 let members = names.iter().filter(|name| is_member(name));
-                Ok(Some((
-                    found,
-                    terms.stat.version,
-                    members.cloned().collect(),
-                )))
+                Ok(Some((found, terms.stat, members.cloned().collect())))
             }
             (Err(error), _) | (_, Err(error)) if error.is_no_node() => Ok(None),
             (Err(error), _) | (_, Err(error)) => Err(error.into()),
@@ -376,8 +383,8 @@ impl CyclicBarrier {
     }
 }
 
-/// The terms, the version of their node, and the names of the members.
-pub(super) type Listed = (Option<Terms>, i32, Vec<String>);
+/// The terms, the metadata of their node, and the names of the members.
+pub(super) type Listed = (Option<Terms>, Stat, Vec<String>);
 
 pub(super) fn parsed<T>(data: Option<T>) -> Result<T, Failure> {
     data.ok_or(Failure::Refused(ErrorKind::InTheWay { ephemeral: false }))

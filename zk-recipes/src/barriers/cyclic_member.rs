@@ -253,7 +253,7 @@ impl CyclicMember {
         if there.count() >= barrier.terms.members {
             return Ok((false, Some(changed)));
         }
-        let Some((Some(terms), version, names)) = barrier.list(client).await? else {
+        let Some((Some(terms), stat, names)) = barrier.list(client).await? else {
             return Err(self.gone());
         };
         if !terms.are_broken(names.len()) {
@@ -264,9 +264,11 @@ impl CyclicMember {
             ..terms
         };
         let mut breaks = client.multi();
+        // Without its node, this member could be writing to a barrier that was created since.
+        breaks.check(self.node.path());
         let _ = breaks
             .set_data(&barrier.members, noticed.to_string())
-            .version(version);
+            .version(stat.version);
         let _ = breaks
             .set_data(barrier.path(), progress.skip().to_string())
             .version(at);
@@ -289,6 +291,7 @@ impl CyclicMember {
             return Ok(false);
         };
         let mut pass = client.multi();
+        pass.check(self.node.path());
         for member in &members {
             pass.check(child(barrier.members.as_path(), member));
         }

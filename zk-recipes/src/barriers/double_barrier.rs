@@ -11,6 +11,9 @@
 //! * A member that comes while others are inside writes to `ready`. So whoever is older than the last write to `ready` is inside. A
 //!   `ready` without such a member was left behind by members that have all died. It lets nobody in, and is deleted.
 //! * `ready` is deleted together with the node of the last one inside, and only if nobody has come since he looked.
+//! * Every round reuses the name `ready`, so each delete of it is fenced: by the member's own node,
+//!   or, after the member has left, by the version of `<path>`, which every announcement
+//!   increments.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -60,6 +63,10 @@ const READY: &str = "ready";
 /// The last member to [`leave`](Inside::leave) deletes the persistent node `<path>/ready`. If that member
 /// crashes, times out or is dropped instead, the node remains, as in Curator. The next member deletes
 /// it and is not admitted by it.
+///
+/// A slow member never deletes the `ready` of a later round that a member of this crate has opened.
+/// For that, opening a round rewrites the data of `<path>` unchanged. If Curator opens the round,
+/// or `<path>` is not writable, a delete that is already in flight can still remove its `ready`.
 ///
 /// For work in steps take a [`CyclicBarrier`](crate::CyclicBarrier): it needs fewer requests for each, and knows its members.
 #[derive(Clone, Debug)]
@@ -210,7 +217,7 @@ impl DistributedDoubleBarrier {
             }
             announced.missed = false;
             if names.iter().filter(|name| is_member(name)).count() >= self.members {
-                if self.announce().await? {
+                if self.announce(&node).await? {
                     break;
                 }
                 // Where the answer was lost, the own node tells.
@@ -262,34 +269,62 @@ impl DistributedDoubleBarrier {
         if node.stat().czxid < ready.stat.mzxid {
             return Ok(true);
         }
+        let own = children.get(node.name()).ok_or(Setback::NodeGone)?;
         let Some(inside) = somebody_inside(&children) else {
             tracing::info!(path = %self.path, "members that have all died left `ready` behind: it is deleted");
             let mut delete = self.client.multi();
+            // An announcement that replaces `ready` writes to this member's node.
+            delete.check(node.path()).version(own.stat.version);
             let _ = delete.delete(self.child(READY)).version(ready.stat.version);
             settled(&self.client, delete.commit().await).await?;
             return Ok(false);
         };
         let mut join = self.client.multi();
+        join.check(node.path());
         join.check(self.child(inside));
         join.set_data(self.child(READY), ready.data.clone());
         settled(&self.client, join.commit().await).await
     }
 
     /// Lets all in; false if they are too few by now, if somebody else did, or if the answer was lost.
-    async fn announce(&self) -> Result<bool, Setback> {
+    async fn announce(&self, node: &OwnNode) -> Result<bool, Setback> {
         let mut children = read(&self.client, self.path()).await?;
         let is_open = children.contains_key(READY);
         children.retain(|name, _| is_member(name));
         if is_open || children.len() < self.members {
             return Ok(false);
         }
-        let mut multi = self.client.multi();
-        for (name, member) in &children {
-            let written = multi.set_data(self.child(name), member.data.clone());
-            let _ = written.version(member.stat.version);
+        if !children.contains_key(node.name()) {
+            return Err(Setback::NodeGone);
         }
-        multi.create(self.child(READY), self.client.default_data());
-        settled(&self.client, multi.commit().await).await
+        let mut parent = match self.client.get_data(self.path()).send().await {
+            Ok(parent) => Some(parent),
+            Err(error) if error.is_no_node() => return Err(Setback::NodeGone),
+            Err(error) => return Err(error.into()),
+        };
+        loop {
+            let mut multi = self.client.multi();
+            if let Some(parent) = &parent {
+                let data = parent.data.clone();
+                multi
+                    .set_data(self.path(), data)
+                    .version(parent.stat.version);
+            }
+            for (name, member) in &children {
+                let written = multi.set_data(self.child(name), member.data.clone());
+                let _ = written.version(member.stat.version);
+            }
+            multi.create(self.child(READY), self.client.default_data());
+            let announced = multi.commit().await;
+            // An ACL or a schema may forbid writing to the path, which Curator never does.
+            let is_denied = announced.as_ref().is_err_and(|failed| {
+                let error = failed.error();
+                failed.failed() == Some(0) && !error.is_bad_version() && !error.is_no_node()
+            });
+            if !is_denied || parent.take().is_none() {
+                return settled(&self.client, announced).await;
+            }
+        }
     }
 }
 
@@ -415,7 +450,7 @@ impl Inside {
     /// others leave at once and wait for the first.
     async fn leave_with_others(&self, patience: &Patience) -> Result<bool, Setback> {
         let (client, own) = (&self.barrier.client, self.node.name());
-        let mut inside = self.members().await?;
+        let (mut inside, _) = self.members().await?;
         if !inside.iter().any(|name| name == own) {
             return Err(self.loss());
         }
@@ -446,7 +481,7 @@ impl Inside {
                 }
             }
             // Who comes from now on is not waited for: he may belong to the next use.
-            let now = self.members().await?;
+            let (now, _) = self.members().await?;
             inside.retain(|name| now.contains(name));
             if !has_left && !now.iter().any(|name| name == own) {
                 return Err(self.loss());
@@ -456,17 +491,17 @@ impl Inside {
         Ok(true)
     }
 
-    /// By name.
-    async fn members(&self) -> Result<Vec<String>, Setback> {
+    /// Returns the sorted names of the members, and the data version of the barrier's path.
+    async fn members(&self) -> Result<(Vec<String>, i32), Setback> {
         let client = &self.barrier.client;
-        let mut names = match client.get_children(self.barrier.path()).send().await {
-            Ok(children) => children.names,
-            Err(error) if error.is_no_node() => Vec::new(),
+        let (mut names, round) = match client.get_children(self.barrier.path()).send().await {
+            Ok(children) => (children.names, children.stat.version),
+            Err(error) if error.is_no_node() => (Vec::new(), 0),
             Err(error) => return Err(error.into()),
         };
         names.retain(|name| is_member(name));
         names.sort_unstable();
-        Ok(names)
+        Ok((names, round))
     }
 
     fn loss(&self) -> Setback {
@@ -489,14 +524,16 @@ impl Inside {
                 Err(error) if error.is_no_node() => None,
                 Err(error) => return Err(error.into()),
             };
-            let members = self.members().await?;
+            let (members, round) = self.members().await?;
             let is_last = members.iter().all(|name| name == self.node.name());
             let (Some(version), true) = (version, is_last) else {
                 break;
             };
             let mut last = client.multi();
             let _ = last.delete(&ready).version(version);
-            if !members.is_empty() {
+            if members.is_empty() {
+                last.check(self.barrier.path()).version(round);
+            } else {
                 last.delete(self.node.path());
             }
             if settled(client, last.commit().await).await? {

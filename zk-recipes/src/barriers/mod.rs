@@ -24,7 +24,8 @@ async fn settled<T>(client: &Client, committed: Result<T, MultiError>) -> Result
         return Ok(true);
     };
     let error = error.error().clone();
-    if error.is_no_node() || error.is_node_exists() || error.is_bad_version() {
+    let is_not_empty = error.code() == Some(ErrorCode::NOT_EMPTY);
+    if error.is_no_node() || error.is_node_exists() || error.is_bad_version() || is_not_empty {
         return Ok(false);
     }
     let setback = Setback::from(error);
