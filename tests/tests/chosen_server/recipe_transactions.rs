@@ -264,10 +264,10 @@ async fn each_request_may_lose_its_connection() {
         .into_iter()
         .flat_map(|reach| {
             [
-                (OpCode::MULTI, 2),
+                (OpCode::MULTI, 3),
                 (OpCode::MULTI_READ, 3),
-                (OpCode::GET_DATA, 5),
-                (OpCode::DELETE, 2),
+                (OpCode::GET_DATA, 4),
+                (OpCode::DELETE, 1),
                 (OpCode::SET_DATA, 1),
                 (OpCode::GET_CHILDREN2, 1),
             ]
@@ -413,6 +413,7 @@ async fn fs_r15_others_cost_nothing() {
                 fixture.path,
                 transaction.id()
             ))
+            .with_children()
             .await
             .unwrap();
     }
@@ -449,6 +450,7 @@ async fn nodes_that_somebody_deletes_keep_nobody() {
     let vote = asked(&mut orders).await;
     client
         .delete(format!("{}/transactions/1", fixture.path))
+        .with_children()
         .await
         .unwrap();
     vote.yes().await.unwrap();
@@ -563,7 +565,7 @@ async fn a_repeated_end_forgets_no_later_transaction() {
     told(&mut orders).await.applied().await.unwrap();
     assert!(!soon(first.decision()).await.unwrap().is_committed());
     proxy.refuse(true);
-    proxy.cut_at_request(OpCode::DELETE, 1, Reach::Delivered);
+    proxy.cut_at_request(OpCode::MULTI, 1, Reach::Delivered);
     let finishing = tokio::spawn(async move { first.finish().await });
     let present = coordinator(&fixture, &client);
     eventually("it is finished", PATIENCE, async || {

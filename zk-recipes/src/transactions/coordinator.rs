@@ -60,6 +60,9 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// A path is for one coordinating process at a time: let replicas elect a leader, or give each a path of its own. The latest one counts, and an
 /// earlier one cannot begin anything any more. The participants need all permissions on the nodes, which get the access list of this client.
+///
+/// Coordinators are fenced by the version of `<path>/transactions`. Deleting that node restarts the
+/// version and can let a replaced coordinator begin transactions again, so stop them all first.
 #[derive(Clone, Debug)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
@@ -226,10 +229,20 @@ impl TransactionBuilder {
             let begun = self
                 .nodes
                 .begin(&self.id, &record, &self.participants, term);
-            if begun.await? {
+            let begun = begun.await;
+            if matches!(begun, Ok(true)) {
                 break;
             }
-            *self.term.lock().await = None;
+            // A clone may have started a new term meanwhile. That is no other coordinator.
+            let mut current = self.term.lock().await;
+            match begun {
+                Ok(_) if *current == Some(term) => *current = None,
+                Ok(_) => {}
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::NotCoordinating)
+                        && *current != Some(term) => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(Transaction::new(&self.nodes, &self.id, &record))
     }

@@ -6,6 +6,7 @@
 //! | node | holds | is deleted by |
 //! |---|---|---|
 //! | `<path>/transactions/<id>` | the [`Record`](record::Record): votes and decision | the coordinator, when it has noted the decision |
+//! | `<path>/transactions/<id>/<mark>` | nothing; it fences writes and deletes of the record, whose name can be reused | the coordinator, with the record |
 //! | `<path>/participants/<name>/<id>.<mark>` | a copy of it for this participant, and its data | that participant, when it has applied the decision |
 //!
 //! `mark` is new for each transaction. All nodes are persistent, and nothing depends on a session: who was killed reads its nodes, and is where it was. Each node is deleted by

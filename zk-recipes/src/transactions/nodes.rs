@@ -70,6 +70,11 @@ impl Nodes {
         child(self.records().as_path(), id)
     }
 
+    /// Returns the path of the record's only child. Unlike the record's, this name is never reused.
+    fn fence(&self, key: &Key) -> String {
+        format!("{}/{}", self.record(&key.id), key.mark)
+    }
+
     /// What a participant has to do.
     pub(super) fn list(&self, participant: &str) -> String {
         child(self.path(), &format!("participants/{participant}"))
@@ -132,7 +137,10 @@ impl Nodes {
             mark: record.mark,
         };
         let at = self.record(id);
-        let mut nodes = vec![(at.clone(), record.with_data(b""))];
+        let mut nodes = vec![
+            (at.clone(), record.with_data(b"")),
+            (self.fence(&key), Bytes::new()),
+        ];
         for (name, data) in participants {
             nodes.push((self.copy(name, &key), record.with_data(data)));
         }
@@ -239,6 +247,9 @@ impl Nodes {
             };
             match self.write(key, &next, version, wish).await {
                 Ok(()) => return Ok(Some(next)),
+                Err(error) if error.is_no_node() && error.path() == Some(&self.fence(key)) => {
+                    return Ok(None);
+                }
                 // Somebody else was faster, or the answer was lost: the record says it.
                 Err(error)
                     if error.is_bad_version() || error.is_no_node() || error.is_transient() => {}
@@ -275,6 +286,7 @@ impl Nodes {
         }
         let write = || async {
             let mut multi = self.client.multi();
+            multi.check(self.fence(key));
             let record = multi.set_data(self.record(&key.id), next.with_data(b""));
             let _ = record.version(version);
             for (copy, data) in &nodes {
@@ -285,7 +297,7 @@ impl Nodes {
         self.connection.writing(write).await.map(drop)
     }
 
-    /// Forgets a transaction that is decided, and no other that has its id by now: before each attempt the record is read.
+    /// Forgets a transaction that is decided, and no other that has its id by now.
     ///
     /// # Cancellation
     ///
@@ -293,27 +305,28 @@ impl Nodes {
     pub(super) async fn forget(&self, key: &Key) -> Result<(), Error> {
         let path = self.record(&key.id);
         loop {
-            let read = self.read(&key.id).await?;
-            let Some((_, version)) = read.filter(|(record, _)| record.mark == key.mark) else {
-                return Ok(());
+            let delete = || async {
+                let mut multi = self.client.multi();
+                multi.delete(self.fence(key));
+                multi.delete(&path);
+                multi.commit().await.map_err(ClientError::from)
             };
-            let delete = || self.client.delete(&path).version(version).send();
             match self.connection.writing(delete).await {
-                Ok(()) => return Ok(()),
-                Err(error)
-                    if error.is_no_node() || error.is_bad_version() || error.is_transient() => {}
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_no_node() => return Ok(()),
+                Err(error) if error.is_transient() => {}
                 Err(error) => return Err(Error::failed(path, error)),
             }
         }
     }
 
-    /// Deletes a node that nobody else deletes, unless it is gone.
+    /// Deletes a node with a unique name, unless it is gone.
     ///
     /// # Cancellation
     ///
     /// *Unknown outcome*: it may be there still.
     pub(super) async fn delete(&self, path: &str) -> Result<(), Error> {
-        let delete = || self.client.delete(path).idempotent().send();
+        let delete = || self.client.delete(path).unique_name().idempotent().send();
         match self.connection.writing(delete).await {
             Err(error) if !error.is_no_node() => Err(Error::failed(path, error)),
             _ => Ok(()),
