@@ -146,7 +146,11 @@ async fn fs_r1_a_former_owner_writes_nothing() {
             while soon(states.next()).await.unwrap() != PresenceState::Taken {}
             other.sync(path).await.unwrap();
             let node = other.get_data(path).await.unwrap();
-            assert_eq!((&node.data[..], node.stat.version), (&b"present"[..], 0));
+            assert_eq!(&node.data[..], b"present");
+            assert_eq!(
+                node.stat.mzxid, node.stat.czxid,
+                "written after its creation"
+            );
             soon(present.close()).await.unwrap();
         };
         // Whoever was first has it again, with what was to be written.

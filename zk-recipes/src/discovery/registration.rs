@@ -66,7 +66,8 @@ impl<T: Serialize> ServiceRegistration<T> {
     ///
     /// # Cancellation
     ///
-    /// It is written all the same.
+    /// The data are still written. A failure becomes a
+    /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "updateService")]
     pub async fn update(&self, mut instance: ServiceInstance<T>) -> Result<(), Error> {
         let now = (&*instance.name, &*instance.id, instance.service_type);

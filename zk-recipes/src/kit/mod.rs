@@ -15,6 +15,7 @@
 //! | How long may a recipe wait for other clients? | [`patience`] | |
 //! | Is there exactly one node of ours, and none when nobody needs it any more? | [`node`] | |
 //! | Was a transaction done whose answer was lost? | [`receipt`] | |
+//! | Where does an error go if its caller was cancelled? | [`report`] | |
 //! | Who is in the queue? | [`queue`] | |
 //! | Who can be moved to the end of a queue? | [`movable`] | yes |
 //! | Is it our turn? | [`contender`] | |
@@ -48,6 +49,7 @@ pub(crate) mod patience;
 pub(crate) mod presence;
 pub(crate) mod queue;
 pub(crate) mod receipt;
+pub(crate) mod report;
 pub(crate) mod run;
 pub(crate) mod sequence;
 pub(crate) mod series;

@@ -8,18 +8,23 @@
 //! * Two live clients with one path do not replace each other's node in turn: the one that came later has it.
 //! * Whatever is written or deleted was looked at with the same connection, and had the version that was seen: after a lost connection
 //!   the node may be that of another client.
+//! * A replacement has a different version than the node that it replaces, so that a write or
+//!   delete of the previous owner that is still in flight fails.
 //! * Of a node's data the newest that were asked for are written once. What others write into the node stays.
 //! * Data that a server refused to write into the node do not keep it from being made again.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use zk_client::{Client, CreateMode, ErrorCode, OneshotWatch, SessionId, Stat, ZPathBuf, Zxid};
 
 use super::connection::{Connection, ConnectionState};
+use super::node::MAX_DATA;
+use super::report::Report;
 use super::setback::Setback;
 use super::views::{asking, patient};
 use crate::error::{Error, ErrorKind};
@@ -29,6 +34,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// The child that keeps a node with a time to live.
 const TOUCH: &str = "touch";
+
+const WRITE_FAILED: &str = "failed to write the data of a kept node";
 
 /// Whether a node that this process keeps is there for others.
 #[derive(Clone, Debug)]
@@ -146,15 +153,8 @@ struct Wanted {
     is_closed: bool,
 }
 
-/// What the keeper says.
-#[derive(Clone, Debug)]
-struct Told {
-    at: At,
-    /// What became of the data with this number.
-    written: (u64, Result<(), Error>),
-    /// What became of the node when it was given up.
-    left: Result<(), Error>,
-}
+/// A call of `set_data`: the number of its data, and where to send its result.
+type Write = (u64, oneshot::Sender<Report>);
 
 #[derive(Clone, Debug)]
 enum At {
@@ -170,6 +170,9 @@ pub(crate) struct Presence {
     path: ZPathBuf,
     /// The keeper gives the node up when this is gone.
     wanted: watch::Sender<Wanted>,
+    writes: mpsc::UnboundedSender<Write>,
+    /// The result of deleting the node.
+    left: oneshot::Receiver<Report>,
     watcher: PresenceWatcher,
 }
 
@@ -177,7 +180,7 @@ pub(crate) struct Presence {
 #[derive(Clone, Debug)]
 pub(crate) struct PresenceWatcher {
     kind: Kind,
-    told: watch::Receiver<Told>,
+    told: watch::Receiver<At>,
     connection: Connection,
 }
 
@@ -189,11 +192,9 @@ impl Presence {
             data,
             is_closed: false,
         });
-        let (told, hears) = watch::channel(Told {
-            at: At::Absent,
-            written: (0, Ok(())),
-            left: Ok(()),
-        });
+        let (told, hears) = watch::channel(At::Absent);
+        let (writes, new_writes) = mpsc::unbounded_channel();
+        let (report_left, left) = oneshot::channel();
         let connection = Connection::new(client);
         let keeper = Keeper {
             client: patient(client),
@@ -203,6 +204,9 @@ impl Presence {
             connection: connection.clone(),
             wanted: asked,
             told,
+            new_writes,
+            pending_writes: VecDeque::new(),
+            czxid: None,
             memory: Memory::default(),
             written: None,
             had: None,
@@ -210,10 +214,12 @@ impl Presence {
             touched: None,
             pause: FIRST_PAUSE,
         };
-        tokio::spawn(keeper.run());
+        tokio::spawn(keeper.run(report_left));
         Self {
             path,
             wanted,
+            writes,
+            left,
             watcher: PresenceWatcher {
                 kind,
                 told: hears,
@@ -251,19 +257,16 @@ impl Presence {
     ///
     /// # Cancellation
     ///
-    /// The data are written all the same.
+    /// The data are still written. A failure becomes a background error.
     pub(crate) async fn set_data(&self, data: Bytes) -> Result<(), Error> {
-        let mut told = self.watcher.told.clone();
-        let mut number = 0;
+        let (reply, result) = oneshot::channel();
         self.wanted.send_modify(|wanted| {
             wanted.number += 1;
             wanted.data = data;
-            number = wanted.number;
+            // Before the task can see the data. If the task has ended, `result` reports that.
+            drop(self.writes.send((wanted.number, reply)));
         });
-        match told.wait_for(|told| told.written.0 >= number).await {
-            Ok(told) => told.written.1.clone(),
-            Err(_) => Err(self.closed()),
-        }
+        result.await.map_err(|_| self.closed())?.into_result()
     }
 
     /// Gives the node up, and waits until that is done.
@@ -273,13 +276,17 @@ impl Presence {
     /// Safe: the keeper goes on.
     pub(crate) async fn close(self) -> Result<(), Error> {
         let Self {
-            wanted, watcher, ..
+            wanted,
+            watcher,
+            left,
+            ..
         } = self;
         wanted.send_modify(|wanted| wanted.is_closed = true);
         drop(wanted);
         let mut told = watcher.told;
         while told.changed().await.is_ok() {}
-        told.borrow().left.clone()
+        // Without a report the client was closed first.
+        left.await.map_or(Ok(()), Report::into_result)
     }
 
     fn closed(&self) -> Error {
@@ -294,7 +301,7 @@ impl PresenceWatcher {
         if now == ConnectionState::Closed || self.told.has_changed().is_err() {
             return PresenceState::Closed;
         }
-        match self.told.borrow().at.clone() {
+        match self.told.borrow().clone() {
             At::Absent => PresenceState::Absent,
             At::Taken => PresenceState::Taken,
             At::Refused(error) => PresenceState::Refused(error),
@@ -342,7 +349,12 @@ struct Keeper {
     kind: Kind,
     connection: Connection,
     wanted: watch::Receiver<Wanted>,
-    told: watch::Sender<Told>,
+    told: watch::Sender<At>,
+    new_writes: mpsc::UnboundedReceiver<Write>,
+    /// Calls that have no result yet, oldest first.
+    pending_writes: VecDeque<Write>,
+    /// The czxid of our node; `None` while there is none, or its create has no reply yet.
+    czxid: Option<Zxid>,
     memory: Memory,
     /// Into which node the data with which number were written.
     written: Option<(Zxid, u64)>,
@@ -356,7 +368,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    async fn run(mut self) {
+    async fn run(mut self, report_left: oneshot::Sender<Report>) {
         let mut handle = self.wanted.clone();
         let mut given_up = pin!(async move { while handle.changed().await.is_ok() {} });
         loop {
@@ -385,22 +397,23 @@ impl Keeper {
         }
         let left = self.leave().await;
         let left = left.map_err(|error| Error::failed(&self.path, error));
-        self.told.send_modify(|told| told.left = left);
+        let what = "failed to delete a node that is no longer kept";
+        drop(report_left.send(Report::new(&self.client, what, left)));
     }
 
     fn tell(&self, at: At) {
-        self.told.send_modify(|told| told.at = at);
+        self.told.send_replace(at);
     }
 
-    /// The first result is the one that counts.
-    fn tell_written(&self, number: u64, result: Result<(), Error>) {
-        self.told.send_if_modified(|told| {
-            let is_news = told.written.0 < number;
-            if is_news {
-                told.written = (number, result);
-            }
-            is_news
-        });
+    /// Sends `result` to the calls up to `number`, including those whose data were superseded.
+    fn tell_written(&mut self, number: u64, result: &Result<(), Error>) {
+        while let Ok(write) = self.new_writes.try_recv() {
+            self.pending_writes.push_back(write);
+        }
+        let done = self.pending_writes.partition_point(|(n, _)| *n <= number);
+        for (_, reply) in self.pending_writes.drain(..done) {
+            drop(reply.send(Report::new(&self.client, WRITE_FAILED, result.clone())));
+        }
     }
 
     /// The data that the node is to have.
@@ -415,7 +428,7 @@ impl Keeper {
     fn refused(&mut self, error: Error) {
         self.tell(At::Refused(error.clone()));
         self.refused = self.wanted.borrow().number;
-        self.tell_written(self.refused, Err(error));
+        self.tell_written(self.refused, &Err(error));
     }
 
     /// Looks at the path, does what follows from that, and waits until there is reason to look again.
@@ -436,6 +449,7 @@ impl Keeper {
         match (step, found) {
             (Step::Keep, Some(stat)) => {
                 self.memory.confirm(session);
+                self.czxid = Some(stat.czxid);
                 self.pause = FIRST_PAUSE;
                 self.tell(At::Present(session, stat.czxid));
                 self.keep(&client, &stat, changed).await
@@ -451,6 +465,9 @@ impl Keeper {
                 let kind = ErrorKind::InTheWay {
                     ephemeral: self.kind != Kind::Ephemeral,
                 };
+                // No node of ours is left to delete.
+                self.memory.sessions.clear();
+                self.czxid = None;
                 self.wanted.mark_unchanged();
                 self.refused(Error::new(self.path.as_str(), kind));
                 // Whoever wants other data from now on is told of the refusal, too.
@@ -467,6 +484,7 @@ impl Keeper {
 
     async fn create(&mut self, client: &Client, session: SessionId) -> Result<(), Setback> {
         self.tell(At::Absent);
+        self.czxid = None;
         self.memory.attempt(session);
         let wanted = self.newest();
         let create = client.create(&self.path, wanted.data.clone());
@@ -489,11 +507,30 @@ impl Keeper {
     ) -> Result<(), Setback> {
         self.memory.attempt(session);
         let wanted = self.newest();
-        let mut multi = client.multi();
-        multi.delete(&self.path).version(version);
-        let create = multi.create(&self.path, wanted.data.clone());
-        create.mode(CreateMode::Ephemeral);
-        match multi.commit().await {
+        // A new node has version 0. If the old one has too, a write makes them differ.
+        let mut bump = version == 0;
+        let replaced = loop {
+            let is_too_large = bump && 2 * wanted.data.len() > MAX_DATA;
+            let initial = if is_too_large {
+                Bytes::new()
+            } else {
+                wanted.data.clone()
+            };
+            let mut multi = client.multi();
+            multi.delete(&self.path).version(version);
+            multi
+                .create(&self.path, initial)
+                .mode(CreateMode::Ephemeral);
+            if bump {
+                multi.set_data(&self.path, wanted.data.clone());
+            }
+            match multi.commit().await {
+                // The node's own ACL or schema forbids writes.
+                Err(failed) if failed.failed() == Some(2) => bump = false,
+                replaced => break replaced,
+            }
+        };
+        match replaced {
             Ok(done) => self.made(session, done.zxid(), wanted),
             // It went by itself, or was changed.
             Err(error) if error.error().is_no_node() => {}
@@ -508,7 +545,8 @@ impl Keeper {
         self.written = Some((since, with.number));
         self.had = Some(with.data);
         self.touched = None;
-        self.tell_written(with.number, Ok(()));
+        self.czxid = Some(since);
+        self.tell_written(with.number, &Ok(()));
     }
 
     /// Does what the node needs while it is there, until it is changed.
@@ -524,6 +562,8 @@ impl Keeper {
             if self.written != Some((since, wanted.number)) {
                 let write = client.set_data(&self.path, wanted.data.clone());
                 let result = match write.version(version).send().await {
+                    // The node was replaced by one with the same version.
+                    Ok(stat) if stat.czxid != since => return Ok(()),
                     Ok(stat) => {
                         version = stat.version;
                         self.had = Some(wanted.data);
@@ -538,7 +578,11 @@ impl Keeper {
                     }
                 };
                 self.written = Some((since, wanted.number));
-                self.tell_written(wanted.number, result);
+                // The initial data have no caller that could receive an error.
+                if let (1, Err(error)) = (wanted.number, &result) {
+                    client.report_background_error(WRITE_FAILED, error.clone());
+                }
+                self.tell_written(wanted.number, &result);
             }
             let next_touch = match self.kind {
                 Kind::Ttl(ttl) => Some(self.touch(client, ttl).await?),
@@ -602,11 +646,15 @@ impl Keeper {
                         true => self.asking.exists(&self.path).send().await?,
                         false => None,
                     };
-                    if found.is_none_or(|stat| stat.ephemeral_owner != SessionId(0)) {
-                        return Ok(());
+                    match found.filter(|stat| stat.ephemeral_owner == SessionId(0)) {
+                        Some(stat) => self.czxid = Some(stat.czxid),
+                        None => return Ok(()),
                     }
                 }
-                let delete = self.asking.delete(&self.path);
+                let mut delete = self.asking.delete(&self.path);
+                if let Some(czxid) = self.czxid {
+                    delete = delete.czxid(czxid);
+                }
                 delete.quietly().guaranteed().send().await
             }
             Kind::Ephemeral => {

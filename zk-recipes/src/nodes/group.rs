@@ -260,7 +260,8 @@ impl GroupMember {
     ///
     /// # Cancellation
     ///
-    /// The data are written all the same.
+    /// The data are still written. A failure becomes a
+    /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "setThisData")]
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.presence.set_data(data.into_data()).await

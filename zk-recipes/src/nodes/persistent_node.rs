@@ -36,6 +36,15 @@ use crate::kit::series::{Series, stream};
 /// What others write into the node stays until it has to be made again. Missing parents are made as containers. The path must be
 /// this node's own: for several nodes of one kind, put a name that nobody else has at its end.
 ///
+/// # Replaced nodes
+///
+/// Writes and deletes apply only to the node that this instance last saw. When another instance of
+/// this crate replaces an ephemeral node, it gives the new node a different version, so a request
+/// of the previous owner that is still in flight fails. Curator's layout has no room for a stronger
+/// fence: such a request can still hit a node with the same version that Curator or an operator
+/// has created, or that has been replaced or written again. The same holds for a
+/// [`GroupMember`](crate::GroupMember), a TTL node and a service registration.
+///
 /// Dropping this deletes the node in the background. It is a handle of its client, which ends with the last of them.
 #[derive(Debug)]
 #[must_use = "a node that nobody keeps is deleted at once"]
@@ -127,7 +136,8 @@ impl PersistentNode {
     ///
     /// # Cancellation
     ///
-    /// The data are written all the same.
+    /// The data are still written. A failure becomes a
+    /// [background error](Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.presence.set_data(data.into_data()).await
     }
@@ -140,7 +150,8 @@ impl PersistentNode {
     ///
     /// # Cancellation
     ///
-    /// Safe: the node is deleted in the background.
+    /// Safe: the node is deleted in the background. A failure becomes a
+    /// [background error](Client::background_errors).
     pub async fn close(self) -> Result<(), Error> {
         self.presence.close().await
     }

@@ -96,7 +96,8 @@ impl PersistentTtlNode {
     ///
     /// # Cancellation
     ///
-    /// The data are written all the same.
+    /// The data are still written. A failure becomes a
+    /// [background error](zk_client::Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.presence.set_data(data.into_data()).await
     }
