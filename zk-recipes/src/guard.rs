@@ -9,11 +9,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use zk_client::{Client, Multi};
-use zk_proto::{SessionId, ZPath, Zxid};
+use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
 use crate::kit::hold::{Hold, HoldWatcher};
 use crate::kit::hold_state::{HoldState, Loss};
+use crate::kit::node::ANY_VERSION;
 use crate::kit::run::Watched;
 use crate::kit::series::{Series, stream};
 use crate::kit::setback::Setback;
@@ -124,9 +125,14 @@ pub(crate) struct Held {
 impl Held {
     fn new(path: &str, holds: Vec<Hold>) -> Self {
         let watchers = holds.iter().map(|hold| hold.watcher().clone());
+        let last = holds.last().expect("a guard holds at least one node");
+        let checks = holds
+            .iter()
+            .map(|hold| (hold.path().to_owned(), ANY_VERSION));
         let watcher = GuardWatcher {
             path: path.into(),
             watched: Watched::new(watchers),
+            fence: Fence::new(last.watcher(), checks.collect()),
         };
         Self { holds, watcher }
     }
@@ -454,6 +460,9 @@ impl Guard {
     /// A transaction that the server refuses unless the holder's node is still there: for writes to ZooKeeper itself, safe even
     /// if this process was paused since. `NO_NODE` at one of its first operations (there is one for each node held) means that
     /// this is lost.
+    ///
+    /// It is sent only in the holder's session. After that session has ended, it fails with
+    /// [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
     pub fn fenced_multi(&self) -> Multi<'_> {
         self.held.watcher.fenced_multi()
     }
@@ -538,13 +547,32 @@ pub struct GuardWatcher {
     /// The recipe's, or several.
     path: Arc<str>,
     watched: Watched,
+    fence: Arc<Fence>,
+}
+
+/// The conditions of a fenced multi.
+#[derive(Debug)]
+struct Fence {
+    /// Bound to the holder's session.
+    client: Client,
+    /// Nodes that must exist, with their versions.
+    checks: Vec<(ZPathBuf, i32)>,
+}
+
+impl Fence {
+    fn new(hold: &HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Arc<Self> {
+        let client = hold.client.with_session(hold.session);
+        Arc::new(Self { client, checks })
+    }
 }
 
 impl GuardWatcher {
-    /// Of one node that nobody has a [`Guard`] of.
-    pub(crate) fn of(hold: HoldWatcher) -> Self {
+    /// Watches a node that has no [`Guard`]. A fenced multi checks the nodes and versions in
+    /// `checks`.
+    pub(crate) fn of(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
         Self {
             path: hold.path.as_str().into(),
+            fence: Fence::new(&hold, checks),
             watched: Watched::new(std::iter::once(hold)),
         }
     }
@@ -630,9 +658,9 @@ impl GuardWatcher {
 
     /// As [`Guard::fenced_multi`].
     pub fn fenced_multi(&self) -> Multi<'_> {
-        let mut multi = self.node().client.multi();
-        for hold in self.watched.holds() {
-            multi.check(hold.path.as_path());
+        let mut multi = self.fence.client.multi();
+        for (path, version) in &self.fence.checks {
+            multi.check(path).version(*version);
         }
         multi
     }

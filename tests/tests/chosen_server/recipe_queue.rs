@@ -67,8 +67,15 @@ pub(super) async fn until_left(fixture: &RecipeFixture, client: &Client, items: 
         &format!("{items} items and nothing else"),
         PATIENCE,
         async || {
-            let claims = names(client, &format!("{}-locks", fixture.path)).await;
-            let is_clean = claims.is_empty() && fixture.watches().await == 0;
+            let locks = format!("{}-locks", fixture.path);
+            for name in names(client, &locks).await {
+                // An expired session leaves an empty container, which the server deletes later.
+                let is_owner = name.starts_with("owner-");
+                if !is_owner || !names(client, &format!("{locks}/{name}")).await.is_empty() {
+                    return None;
+                }
+            }
+            let is_clean = fixture.watches().await == 0;
             (is_clean && fixture.children(client).await.len() == items).then_some(())
         },
     )
@@ -433,10 +440,6 @@ async fn a_consumer_that_takes_items_first_loses_none_by_itself() {
             .is_err()
     );
     soon(queue.put("late").send()).await.unwrap();
-    eventually("it is taken", PATIENCE, async || {
-        queue.is_empty().await.unwrap().then_some(())
-    })
-    .await;
     drop(consumer);
     let mut consumer = queue.consume_at_most_once();
     let late = next(&mut consumer).await;

@@ -84,7 +84,7 @@ async fn consumers_of_one_client_do_not_share_a_claim() {
         let queue = DistributedQueue::new(&client, &path).unwrap();
         soon(queue.put("1").send()).await.unwrap();
         let reach = [Reach::Withheld, Reach::Delivered][round % 2];
-        proxy.cut_at_request(OpCode::CREATE2, 1 + round / 2 % 3, reach);
+        proxy.cut_at_request(OpCode::MULTI, 1 + round / 2 % 3, reach);
         let (mut one, mut two) = (queue.consume(), queue.consume());
         // Both try it at once, and the one that has it keeps it for a while.
         let (first, second) = tokio::join!(
@@ -374,12 +374,7 @@ async fn fs_r14_each_item_is_done_once_in_any_weather() {
             continue;
         }
         let (client, proxy) = &networks[random.usize(..networks.len())];
-        let op = [
-            OpCode::MULTI,
-            OpCode::CREATE2,
-            OpCode::DELETE,
-            OpCode::GET_DATA,
-        ][random.usize(..4)];
+        let op = [OpCode::MULTI, OpCode::EXISTS, OpCode::GET_DATA][random.usize(..3)];
         match random.u8(..8) {
             0 => proxy.cut(),
             1 if client.state().is_connected() => {

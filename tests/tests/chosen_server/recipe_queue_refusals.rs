@@ -99,7 +99,7 @@ async fn the_largest_items_do_not_stay_for_ever() {
         panic!("{refused}");
     };
     let mut consumer = queue.consume();
-    for (data, id) in [(0, limit / 3 - 1_000), (limit - 1_000, 1)] {
+    for (data, id) in [(0, limit / 6 - 1_000), (limit - 1_000, 1)] {
         let (data, id) = ("d".repeat(data), "i".repeat(id));
         soon(queue.put(data.as_str(), &id).send()).await.unwrap();
         soon(next(&mut consumer).await.requeue()).await.unwrap();

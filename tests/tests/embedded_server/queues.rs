@@ -152,10 +152,15 @@ async fn an_hour_of_work() {
                 .all(|item| sure.contains(item) || unsure.contains(item))
         );
     }
-    eventually("nothing is left", STEP, async || {
-        let claims = children(&format!("{PATH}-locks")).await;
-        (claims == 0 && server.watches() == 0).then_some(())
-    })
+    // The server deletes the empty containers of expired claims once a minute.
+    eventually(
+        "nothing is left",
+        STEP + Duration::from_secs(120),
+        async || {
+            let claims = children(&format!("{PATH}-locks")).await;
+            (claims == 0 && server.watches() == 0).then_some(())
+        },
+    )
     .await;
 }
 

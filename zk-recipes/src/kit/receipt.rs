@@ -15,6 +15,7 @@ use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 use super::connection::{Connection, ConnectionState};
 use super::listing::child;
 use super::node::OwnNode;
+use super::setback::Setback;
 
 /// With what the names of receipts begin.
 const PREFIX: &str = "receipt-";
@@ -55,6 +56,7 @@ impl Proof<'_> {
 }
 
 /// Runs a transaction until it is known whether it was done. `client` must be a view of one session.
+/// Returns its zxid, or `None` if the reply was lost and the proof showed the outcome.
 ///
 /// # Errors
 ///
@@ -67,17 +69,18 @@ pub(crate) async fn commit(
     client: &Client,
     write: impl Fn(&mut Multi<'_>),
     proof: Proof<'_>,
-) -> Result<(), MultiError> {
+) -> Result<Option<Zxid>, MultiError> {
     loop {
         let mut multi = client.multi();
         write(&mut multi);
-        let Err(failed) = multi.commit().await else {
-            return Ok(());
+        let failed = match multi.commit().await {
+            Ok(results) => return Ok(Some(results.zxid())),
+            Err(failed) => failed,
         };
         let error = failed.error();
         if error.outcome() == Outcome::Unknown {
             match proof.shows(client).await {
-                Ok(Some(true)) => return Ok(()),
+                Ok(Some(true)) => return Ok(None),
                 Ok(Some(false)) => {}
                 Ok(None) | Err(_) => return Err(failed),
             }
@@ -91,11 +94,7 @@ pub(crate) async fn commit(
 
 /// Whether the node that was created then is there, as of now. Neither a path nor an owner tells that: another task of this session may have
 /// made the next node there.
-pub(crate) async fn is_there(
-    client: &Client,
-    path: ZPath<'_>,
-    created: Zxid,
-) -> Result<bool, Error> {
+async fn is_there(client: &Client, path: ZPath<'_>, created: Zxid) -> Result<bool, Error> {
     // The lost request may have gone to another server.
     Connection::new(client).sync(client, path).await?;
     let found = client.exists(path).send().await?;
@@ -117,6 +116,8 @@ struct Receipt {
     node: OwnNode,
     /// How often it was written; `None` before it is there.
     version: Option<i32>,
+    /// The czxid of its parent, once it has been read.
+    parent: Option<Zxid>,
 }
 
 impl Receipts {
@@ -148,6 +149,7 @@ impl Receipts {
         Receipt {
             node: OwnNode::planned(&self.client, path, session),
             version: None,
+            parent: None,
         }
     }
 
@@ -161,16 +163,39 @@ impl Receipts {
     ///
     /// Unknown outcome.
     pub(crate) async fn commit(&self, write: impl Fn(&mut Multi<'_>)) -> Result<(), Error> {
+        self.commit_fenced(None, write).await.map(drop)
+    }
+
+    /// Like [`commit`](Self::commit), but returns false and does nothing if `parent` is given and
+    /// is not the czxid of the receipts' parent.
+    ///
+    /// The check is atomic. The transaction writes a receipt that was seen below that very node,
+    /// and the node cannot be deleted without deleting the receipt.
+    pub(crate) async fn commit_fenced(
+        &self,
+        parent: Option<Zxid>,
+        write: impl Fn(&mut Multi<'_>),
+    ) -> Result<bool, Error> {
         let mut connection = Connection::new(&self.client);
         loop {
             let ConnectionState::Connected(session) = connection.usable().await else {
                 // The client says why it takes nothing any more.
                 let mut multi = self.client.multi();
                 write(&mut multi);
-                return Ok(multi.commit().await.map(drop)?);
+                multi.commit().await?;
+                return Ok(true);
             };
             let client = self.client.with_session(session);
             let mut receipt = self.receipt(session);
+            if parent.is_some() && receipt.parent != parent {
+                match self.attach(&client, &mut receipt).await {
+                    Ok(()) if receipt.parent == parent => {}
+                    Ok(()) => return Ok(false),
+                    Err(error) if error.is_no_node() => return Ok(false),
+                    Err(error) if matches!(error.clone().into(), Setback::SessionEnded) => continue,
+                    Err(error) => return Err(error),
+                }
+            }
             let (path, version) = (receipt.node.path().to_owned(), receipt.version);
             let with_receipt = |multi: &mut Multi<'_>| {
                 // First, because it may create the parent of the receipts.
@@ -188,7 +213,7 @@ impl Receipts {
             let Err(failed) = commit(&client, with_receipt, proof).await else {
                 receipt.version = Some(version.map_or(0, |version| version.wrapping_add(1)));
                 self.keep(receipt);
-                return Ok(());
+                return Ok(true);
             };
             let error = failed.error();
             if error.outcome() != Outcome::NotDone {
@@ -207,6 +232,21 @@ impl Receipts {
                 return Err(error.clone());
             }
         }
+    }
+
+    /// Creates the receipt if necessary, and then reads which node is its parent.
+    async fn attach(&self, client: &Client, receipt: &mut Receipt) -> Result<(), Error> {
+        if receipt.version.is_none() {
+            let create = || {
+                let create = client.create(receipt.node.path(), Bytes::new());
+                create.mode(CreateMode::Ephemeral).idempotent().send()
+            };
+            Connection::new(client).writing(create).await?;
+            receipt.version = Some(0);
+        }
+        let parent = client.exists(&self.parent).send().await?;
+        receipt.parent = parent.map(|stat| stat.czxid);
+        Ok(())
     }
 
     fn keep(&self, receipt: Receipt) {

@@ -1,10 +1,11 @@
 //! Acknowledgements that nobody waits for, one by one. `flush` of the queue waits for all.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use zk_client::Client;
 
+use super::failures::Failures;
 use crate::error::Error;
 
 /// How many may be on their way.
@@ -13,15 +14,12 @@ const MOST: u32 = 256;
 #[derive(Debug)]
 pub(super) struct Acks {
     room: Arc<Semaphore>,
-    /// Why the first one failed since somebody asked.
-    failed: Arc<Mutex<Option<Error>>>,
 }
 
 impl Default for Acks {
     fn default() -> Self {
         Self {
             room: Arc::new(Semaphore::new(MOST as usize)),
-            failed: Arc::default(),
         }
     }
 }
@@ -35,18 +33,18 @@ impl Acks {
     pub(super) async fn begin(
         &self,
         client: &Client,
+        failures: &Failures,
         ack: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) {
         let room = Arc::clone(&self.room).acquire_owned().await;
         let room = room.expect("it is never closed");
-        let failed = Arc::clone(&self.failed);
+        let failures = failures.clone();
         let client = client.clone();
         tokio::spawn(async move {
             if let Err(error) = ack.await {
                 let what = "an item that was acknowledged in the background may be delivered again";
                 client.report_background_error(what, error.clone());
-                let mut failed = failed.lock().unwrap_or_else(PoisonError::into_inner);
-                failed.get_or_insert(error);
+                failures.record(error);
             }
             drop(room);
         });
@@ -57,14 +55,8 @@ impl Acks {
     /// # Cancellation
     ///
     /// Safe.
-    pub(super) async fn flush(&self) -> Result<(), Error> {
+    pub(super) async fn flush(&self) {
         let all = self.room.acquire_many(MOST).await;
         drop(all.expect("it is never closed"));
-        let failed = self
-            .failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
-        failed.map_or(Ok(()), Err)
     }
 }

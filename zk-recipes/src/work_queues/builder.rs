@@ -6,6 +6,7 @@ use zk_client::Client;
 use zk_proto::ZPathBuf;
 
 use super::acks::Acks;
+use super::failures::Failures;
 use super::items::Items;
 use super::names::Kind;
 use super::put::Shared;
@@ -119,6 +120,7 @@ impl<Q: Queue> QueueBuilder<Q> {
             kind: Q::KIND,
             path,
             acks: Acks::default(),
+            failures: Failures::default(),
             receipts: Receipts::new(client.clone(), lock_path.clone()),
             client,
             lock_path,

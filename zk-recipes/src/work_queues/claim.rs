@@ -8,25 +8,26 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
-use zk_client::protected::random_id;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome, Stat};
+
+use zk_client::{CreateMode, ErrorCode, Multi, Outcome, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
+use super::claim_nodes::{ClaimNodes, CreateError};
 use super::delivery::Delivery;
 use super::envelope;
 use super::items::{Items, NewItem, make_path};
 use super::names::Place;
+use super::shelf::Shelf;
 use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
 use crate::kit::connection::Connection;
 use crate::kit::hold::HoldWatcher;
 use crate::kit::hold_state::{HoldState, Loss};
 use crate::kit::listing::child;
-use crate::kit::receipt::{Proof, commit, is_there};
+use crate::kit::node::ANY_VERSION;
+use crate::kit::receipt::{Proof, commit};
 use crate::kit::setback::Setback;
 
-/// The version that servers take for any.
-const ANY_VERSION: i32 = -1;
 /// What an error says to whoever has lost an item. Nobody acquires one.
 pub(super) const COMES_AGAIN: &str = "the item is delivered again if it is in the queue still";
 
@@ -43,6 +44,7 @@ pub(super) struct Claims {
 #[derive(Debug)]
 pub(super) struct Returned {
     pub(super) place: Place,
+    nodes: ClaimNodes,
     session: SessionId,
     token: Zxid,
     /// Whether the user has seen the item.
@@ -56,6 +58,8 @@ pub(super) enum Attempt {
     Won(Vec<Delivery>),
     /// Another consumer has it.
     Refused(Place),
+    /// It was left in the queue because no caller is waiting for it.
+    Unwanted(Place),
     /// It is not there any more.
     Gone(Place),
     /// It is nothing to work on for this consumer, and this is why: for each item in the node.
@@ -66,44 +70,38 @@ impl Claims {
     /// Claims an item, and reads it.
     pub(super) async fn claim(self, place: Place, session: SessionId) -> Result<Attempt, Setback> {
         let client = self.items.client.with_session(session);
-        let (item, path) = (self.items.item(&place), self.claim_path(&place));
+        let item = self.items.item(&place);
+        let nodes = ClaimNodes::new(self.items.lock_path.as_path(), &place.name);
         let mut connection = self.connection.clone();
-        // A create that has to be repeated is recognised by its bytes: other consumers of this session try the same item.
-        let default = client.default_data();
-        let data = [&default[..], b" ", random_id().to_string().as_bytes()].concat();
-        let data = Bytes::from(data);
+        let mut stale = None;
         let (token, mut read) = loop {
             connection.mark_seen();
-            let create = || {
-                let create = client.create(&path, &data);
-                create.mode(CreateMode::Ephemeral).idempotent().send()
-            };
             // Sent in this order: one round trip for both.
-            let (created, read) =
-                tokio::join!(biased; connection.writing(create), client.get_data(&item).send());
+            let create = nodes.create(&client, stale.as_deref());
+            let (created, read) = tokio::join!(biased; create, client.get_data(&item).send());
             match created {
-                Ok(created) => break (created.stat.czxid, read),
-                Err(error) if error.is_no_node() => {
-                    make_path(&client, &self.items.lock_path).await?
+                Ok(Some(token)) => break (token, read),
+                Ok(None) if read.is_err_and(|error| error.is_no_node()) => {
+                    return Ok(Attempt::Gone(place));
                 }
-                Err(error) if error.is_node_exists() => {
-                    // Between a create without an answer and its repetition there may have been a server that takes no writes: then it is not
-                    // recognised as our own.
-                    if !connection.stood(session)
-                        && let Some(token) = own_claim(&client, &path, &data, session).await?
-                    {
-                        break (token, read);
+                Ok(None) => return Ok(Attempt::Refused(place)),
+                Err(CreateError::NoLockPath) => make_path(&client, &self.items.lock_path).await?,
+                Err(CreateError::StaleOwner) => match nodes.stale_tokens(&client).await {
+                    Ok(tokens) => stale = tokens,
+                    Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => {
+                        return Ok(Attempt::Refused(place));
                     }
-                    return Ok(match read {
-                        Err(error) if error.is_no_node() => Attempt::Gone(place),
-                        _ => Attempt::Refused(place),
-                    });
+                    Err(error) => return Err(error.into()),
+                },
+                // The reply was lost. If the claim was created, it ends with the session.
+                Err(CreateError::Failed(_)) if connection.now().session() != Some(session) => {
+                    return Err(connection.now().into());
                 }
-                Err(error) => return Err(error.into()),
+                Err(CreateError::Failed(error)) => return Err(error.into()),
             }
         };
         let claim = Claim {
-            path: ZPathBuf::new(&path).map_err(|_| Setback::NodeGone)?,
+            nodes,
             claims: self,
             place,
             session,
@@ -128,13 +126,17 @@ impl Claims {
     }
 
     /// Takes an item out of the queue before it is worked on. Nobody has it if this process ends.
-    pub(super) async fn take(self, place: Place) -> Result<Attempt, Setback> {
+    pub(super) async fn take(self, place: Place, shelf: &Shelf) -> Result<Attempt, Setback> {
         let item = self.items.item(&place);
-        let node = match self.items.client.get_data(&item).send().await {
+        let read = self.items.client.get_data(&item).send();
+        let node = match shelf.unless_closed(read).await? {
             Ok(node) => node,
             Err(error) if error.is_no_node() => return Ok(Attempt::Gone(place)),
             Err(error) => return unreadable(place, &item, error),
         };
+        if !shelf.has_waiting_caller().await {
+            return Ok(Attempt::Unwanted(place));
+        }
         let data = Bytes::copy_from_slice(&node.data);
         match take(&self.items, &item, node.stat.version, &data).await? {
             Taken::Ours => {}
@@ -152,7 +154,7 @@ impl Claims {
             }
         }
         let claim = Claim {
-            path: ZPathBuf::new(&item).map_err(|_| Setback::NodeGone)?,
+            nodes: ClaimNodes::new(self.items.lock_path.as_path(), &place.name),
             claims: self,
             place,
             session: SessionId(0),
@@ -164,56 +166,21 @@ impl Claims {
         claim.open(data, &node.stat).await
     }
 
-    fn claim_path(&self, place: &Place) -> String {
-        child(self.items.lock_path.as_path(), &place.name)
-    }
-
     /// Deletes a claim, and no other that is there instead by now.
     pub(super) async fn give_back(&self, returned: &Returned) {
         let client = self.items.client.with_session(returned.session);
-        let path = self.claim_path(&returned.place);
-        let failed = loop {
-            let delete = || client.delete(&path).send();
-            let Err(error) = self.connection.writing(delete).await else {
-                return;
-            };
-            if error.outcome() == Outcome::NotDone && !error.is_transient() {
-                break error;
-            }
-            let path = ZPathBuf::new(&path).expect("it was created");
-            match is_there(&client, path.as_path(), returned.token).await {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(error) => break error,
-            }
+        let Err(failed) = returned.nodes.release(&client, returned.token).await else {
+            return;
         };
         match failed.into() {
             // It goes with the session, or is gone.
             Setback::SessionEnded | Setback::Closed => {}
-            Setback::Failed(error) if error.is_no_node() => {}
             refusal => {
                 let what = "a claim stays until the session ends, and nobody gets its item";
-                let error = Error::setback(&path, refusal);
+                let error = Error::setback(&returned.nodes.claim, refusal);
                 self.items.client.report_background_error(what, error);
             }
         }
-    }
-}
-
-/// When the claim was created that is there, if it has these bytes and is of this session.
-async fn own_claim(
-    client: &Client,
-    path: &str,
-    data: &Bytes,
-    session: SessionId,
-) -> Result<Option<Zxid>, zk_client::Error> {
-    match client.get_data(path).send().await {
-        Ok(node) => {
-            let is_own = node.data == *data && node.stat.ephemeral_owner == session;
-            Ok(is_own.then_some(node.stat.czxid))
-        }
-        Err(error) if error.is_no_node() => Ok(None),
-        Err(error) => Err(error),
     }
 }
 
@@ -273,7 +240,8 @@ pub(super) async fn take(
 pub(super) struct Claim {
     pub(super) claims: Claims,
     pub(super) place: Place,
-    path: ZPathBuf,
+    /// They exist only if the claim [is kept](Self::is_kept).
+    nodes: ClaimNodes,
     /// That of no session: the node was deleted before it was handed out.
     session: SessionId,
     /// When its node was created.
@@ -291,6 +259,8 @@ struct Node {
     /// When it was made.
     created: Zxid,
     version: i32,
+    /// The version of the claim's token, which counts the items that are finished.
+    finished: i32,
     /// By their numbers.
     items: Vec<(usize, Bytes)>,
 }
@@ -304,6 +274,7 @@ impl Claim {
                 *self.node.lock().await = Node {
                     created: stat.czxid,
                     version: stat.version,
+                    finished: 0,
                     items: vec![(0, data.clone())],
                 };
                 let aside = (self.claims.items.aside_path.clone(), data);
@@ -323,6 +294,7 @@ impl Claim {
         *self.node.lock().await = Node {
             created: stat.czxid,
             version: stat.version,
+            finished: 0,
             items: items.clone(),
         };
         let claim = Arc::new(self);
@@ -362,6 +334,13 @@ impl Claim {
         let item = ZPathBuf::new(items.item(&self.place)).expect("it was read");
         let version = node.version;
         let client = items.client.with_session(self.session);
+        // Item names restart when the queue is deleted and created again. A multi cannot check a
+        // czxid, so this has to be a separate read.
+        match client.exists(&item).send().await {
+            Ok(Some(stat)) if (stat.czxid, stat.version) == (node.created, version) => {}
+            Ok(_) => return Err(Error::lost(&item, Loss::NodeDeleted).and_next(COMES_AGAIN)),
+            Err(error) => return Err(self.explain(error)),
+        }
         let write = |multi: &mut Multi<'_>| {
             if let Some((path, data)) = &moved {
                 let name = child(path.as_path(), self.place.front());
@@ -371,10 +350,10 @@ impl Claim {
             }
             if rest.is_empty() {
                 multi.delete(&item).version(version);
-                multi.delete(&self.path);
+                self.nodes.delete_in(multi);
             } else {
                 let data = envelope::encode(rest.iter().map(|(_, data)| data));
-                multi.check(&self.path);
+                self.nodes.touch_in(multi);
                 multi.set_data(&item, data).version(version);
             }
         };
@@ -382,7 +361,7 @@ impl Claim {
         let proof = if rest.is_empty() {
             Proof::Deletes(&item, node.created)
         } else {
-            Proof::Version(&item, Some(version))
+            Proof::Version(&self.nodes.token, Some(node.finished))
         };
         let mut done = commit(&client, write, proof).await;
         if let (Err(failed), Some((path, _))) = (&done, &moved)
@@ -394,11 +373,13 @@ impl Claim {
             done = commit(&client, write, proof).await;
         }
         match done {
-            Ok(()) => {
-                if rest.is_empty() {
+            Ok(zxid) => {
+                // Without a reply, another client may have deleted the item and left our claim.
+                if rest.is_empty() && zxid.is_some() {
                     self.state.send_replace(HoldState::Released);
                 }
                 node.version = version.wrapping_add(1);
+                node.finished += 1;
                 node.items = rest;
                 Ok(())
             }
@@ -449,15 +430,16 @@ impl Claim {
 
     pub(super) fn watcher(&self) -> GuardWatcher {
         let items = &self.claims.items;
-        GuardWatcher::of(HoldWatcher {
+        let hold = HoldWatcher {
             client: items.client.clone(),
-            path: self.path.clone(),
+            path: self.nodes.claim.clone(),
             session: self.session,
             token: self.token,
             state: self.state.subscribe(),
             data: watch::channel((ANY_VERSION, Bytes::new())).1,
             connection: self.claims.connection.clone(),
-        })
+        };
+        GuardWatcher::of(hold, self.nodes.checks())
     }
 }
 
@@ -467,6 +449,7 @@ impl Drop for Claim {
             // Without the task that takes it there is no runtime, and soon no session.
             let _ = self.claims.returned.send(Returned {
                 place: self.place.clone(),
+                nodes: self.nodes.clone(),
                 session: self.session,
                 token: self.token,
                 handed: *self.handed.get_mut(),

@@ -68,12 +68,16 @@ const CLAIMS: Duration = Duration::from_secs(1);
 ///
 /// # Cancellation
 ///
-/// To drop this gives back what was taken and not handed out. Deliveries stay as they are.
+/// Dropping this gives back the items that it has not delivered; deliveries are not affected. An
+/// at-most-once consumer has to put them back in the background, which fails if the client is
+/// closed first, so end it with [`close`](Self::close). Errors that were never returned become
+/// [background errors](zk_client::Client::background_errors).
 #[derive(Debug)]
 #[must_use = "a consumer that is dropped takes nothing"]
 #[doc(alias = "BlockingQueueConsumer")]
 pub struct QueueConsumer {
     shelf: Arc<Shelf>,
+    at_most_once: bool,
 }
 
 impl QueueConsumer {
@@ -99,7 +103,10 @@ impl QueueConsumer {
         };
         let over = Over(Arc::clone(&shelf));
         tokio::spawn(worker.run(over));
-        Self { shelf }
+        Self {
+            shelf,
+            at_most_once,
+        }
     }
 
     pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
@@ -110,9 +117,37 @@ impl QueueConsumer {
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is taken that is not returned.
+    /// Safe. An at-most-once consumer starts a delete only while a call is waiting, so a future
+    /// that is polled once and dropped never causes one. If the call is cancelled during the
+    /// delete, the item goes to the next call or to [`close`](Self::close).
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
+        let _waiting = self.at_most_once.then(|| Waiting(&self.shelf));
         std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+
+    /// Stops taking items, and returns what would otherwise be lost: errors that
+    /// [`next`](Self::next) has not returned, and items that an at-most-once consumer has removed
+    /// from the queue but not delivered. Process those items or [requeue](Delivery::requeue) them.
+    /// Claims on prefetched items are released in the background. Afterwards `next` returns `None`.
+    ///
+    /// If a delete or a claim is in flight, this waits for its result, which needs a connection.
+    ///
+    /// # Cancellation
+    ///
+    /// Safe: call it again to get the items.
+    #[must_use = "these items are no longer in the queue"]
+    pub async fn close(&mut self) -> Vec<Result<Delivery, Error>> {
+        self.shelf.close();
+        std::future::poll_fn(|cx| self.shelf.poll_leftovers(cx)).await
+    }
+}
+
+/// Unregisters a call of `next` when it ends or is cancelled.
+struct Waiting<'s>(&'s Shelf);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.state().waiting = None;
     }
 }
 
@@ -126,6 +161,7 @@ impl futures_core::Stream for QueueConsumer {
 
 impl Drop for QueueConsumer {
     fn drop(&mut self) {
+        self.shelf.state().is_dropped = true;
         self.shelf.close();
     }
 }
@@ -148,7 +184,9 @@ struct Worker {
 impl Worker {
     /// `over` is dropped with the task, whatever ends it.
     async fn run(mut self, over: Over) {
-        if let Err(setback) = self.work().await {
+        if let Err(setback) = self.work().await
+            && !(matches!(setback, Setback::Closed) && self.shelf.state().is_closed)
+        {
             self.shelf
                 .fail(Error::setback(&self.claims.items.path, setback));
         }
@@ -163,7 +201,7 @@ impl Worker {
         } = self;
         drop(watch);
         // After an error the user may still take what is on the shelf.
-        while !shelf.state().is_closed {
+        while !shelf.state().is_dropped {
             let unasked = tidy(&shelf, at_most_once);
             tokio::select! {
                 biased;
@@ -171,6 +209,14 @@ impl Worker {
                 () = shelf.asked.notified() => {}
                 () = sleep(unasked) => {}
             }
+        }
+        for error in shelf
+            .take_errors()
+            .into_iter()
+            .filter(|error| !error.is_closed())
+        {
+            let what = "a queue consumer was dropped before it returned this error";
+            claims.items.client.report_background_error(what, error);
         }
         for delivery in shelf.clear() {
             delivery.give_back().await;
@@ -320,9 +366,10 @@ impl Worker {
         let mut attempts = JoinSet::new();
         for place in places {
             let (claims, at_most_once) = (self.claims.clone(), self.at_most_once);
+            let shelf = Arc::clone(&self.shelf);
             attempts.spawn(async move {
                 let attempt = if at_most_once {
-                    claims.take(place.clone()).await
+                    claims.take(place.clone(), &shelf).await
                 } else {
                     claims.claim(place.clone(), session).await
                 };
@@ -348,6 +395,10 @@ impl Worker {
                 Ok(Attempt::Refused(place)) => {
                     refused += 1;
                     self.backlog.refused(place);
+                }
+                Ok(Attempt::Unwanted(place)) => {
+                    let now = self.now();
+                    self.backlog.returned(place, false, now);
                 }
                 Ok(Attempt::Gone(place)) => self.backlog.gone(&place),
                 Ok(Attempt::Bad(place, errors)) => {
@@ -395,7 +446,7 @@ async fn names(shelf: &Shelf, items: &Items, path: &ZPathBuf) -> Result<Vec<Stri
 }
 
 /// What a task has returned; `None` if the runtime ends.
-fn unless_aborted<T>(ended: Result<T, JoinError>) -> Option<T> {
+pub(super) fn unless_aborted<T>(ended: Result<T, JoinError>) -> Option<T> {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(returned) => Some(returned),
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

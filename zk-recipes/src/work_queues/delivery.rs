@@ -9,9 +9,13 @@ use bytes::Bytes;
 use zk_proto::ZPathBuf;
 
 use super::claim::{COMES_AGAIN, Claim};
+use super::consumer::unless_aborted;
 use super::names::Place;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
+use crate::kit::report::Report;
+
+const MOVE_FAILED: &str = "failed to put back an item that was removed from its queue";
 
 /// An item that this process works on. From a [`QueueConsumer`](super::QueueConsumer).
 ///
@@ -41,8 +45,15 @@ use crate::guard::GuardWatcher;
 /// keeps its place and is delivered again. So it is when the process dies, once its session has ended. An item may be delivered more than
 /// once, therefore, and the work on it must allow that.
 ///
-/// Whoever deletes the path of a queue should stop its consumers first: new items get the names of old ones then, and to acknowledge an old one
-/// would take the new one out of the queue.
+/// # Lost claims
+///
+/// Once the claim on the item is lost, because its session ended or an operator deleted it,
+/// acknowledging, moving or dropping this delivery affects neither the item nor the claim of the
+/// next consumer. Curator's consumers have no such fence: a stale one can delete both.
+///
+/// Stop the consumers before deleting a queue's path and not its lock path. New items then reuse
+/// the names of old ones, and Curator's layout allows no atomic check for that: an ack reads the
+/// item first, but deletes a new item that replaces it between that read and the delete.
 #[must_use = "an item that is dropped is delivered again"]
 pub struct Delivery {
     pub(super) claim: Arc<Claim>,
@@ -66,11 +77,18 @@ impl Delivery {
         self.claim.handed.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the item has already been deleted from the queue.
+    pub(super) fn is_removed(&self) -> bool {
+        !self.claim.is_kept()
+    }
+
     /// Gives back an item that nobody was given. One that was taken out of the queue is put at the end of it.
     pub(super) async fn give_back(self) {
-        let is_kept = self.claim.is_kept();
-        if !is_kept && let Err(error) = self.requeue().await {
-            tracing::warn!(%error, "an item is lost that was taken and not worked on");
+        let client = self.claim.claims.items.client.clone();
+        if self.is_removed()
+            && let Err(error) = self.requeue().await
+        {
+            client.report_background_error(MOVE_FAILED, error);
         }
     }
 
@@ -119,6 +137,10 @@ impl Delivery {
 
     /// What is known of the claim, for other tasks and for work that blocks its thread. An operator who deletes the claim is not noticed
     /// before [`ack`](Self::ack). `None` for a consumer that [takes items first](super::DistributedQueue::consume_at_most_once).
+    ///
+    /// Its [`fenced_multi`](GuardWatcher::fenced_multi) starts with two checks, and commits only
+    /// while this very claim exists. Otherwise it fails with `NoNode`, `BadVersion` or
+    /// `SessionExpired`.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.claim.is_kept().then(|| self.claim.watcher())
     }
@@ -153,7 +175,10 @@ impl Delivery {
     /// Outside of a tokio runtime.
     pub async fn ack_in_background(self) {
         let items = Arc::clone(&self.claim.claims.items);
-        items.acks.begin(&items.client, self.ack()).await;
+        items
+            .acks
+            .begin(&items.client, &items.failures, self.ack())
+            .await;
     }
 
     /// Puts the item at the end of the queue, in the same transaction in which it is given back. It keeps its id, priority or time, and
@@ -165,7 +190,9 @@ impl Delivery {
     ///
     /// # Cancellation
     ///
-    /// The item keeps its place, or is at the end.
+    /// The item keeps its place, or is at the end. An item of an at-most-once consumer is still
+    /// moved once this future has been polled; a failure then becomes a
+    /// [background error](zk_client::Client::background_errors).
     #[doc(alias("nack", "REQUEUE"))]
     pub async fn requeue(self) -> Result<(), Error> {
         let path = self.claim.claims.items.path.clone();
@@ -181,7 +208,8 @@ impl Delivery {
     ///
     /// # Cancellation
     ///
-    /// The item is delivered again, or is set aside.
+    /// The item is delivered again, or is set aside. For an at-most-once consumer, see
+    /// [`requeue`](Self::requeue).
     #[doc(alias("dead letter", "reject"))]
     pub async fn set_aside(self) -> Result<(), Error> {
         let path = self.claim.claims.items.aside_path.clone();
@@ -190,7 +218,17 @@ impl Delivery {
 
     async fn move_to(self, path: ZPathBuf) -> Result<(), Error> {
         let data = self.claim.claims.items.encode(&self.data);
-        self.claim.finish(self.number, Some((path, data))).await
+        let (items, is_removed) = (Arc::clone(&self.claim.claims.items), self.is_removed());
+        let moved = async move { self.claim.finish(self.number, Some((path, data))).await };
+        if !is_removed {
+            return moved.await;
+        }
+        // This is the only copy of the item, so the put must outlive a cancelled caller.
+        let client = items.client.clone();
+        let task = tokio::spawn(async move { Report::new(&client, MOVE_FAILED, moved.await) });
+        let report = unless_aborted(task.await);
+        let closed = || Error::new(items.path.as_str(), ErrorKind::Closed);
+        report.ok_or_else(closed)?.into_result()
     }
 }
 

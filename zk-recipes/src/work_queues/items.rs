@@ -13,6 +13,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::acks::Acks;
 use super::envelope;
+use super::failures::Failures;
 use super::names::{self, Kind, Place};
 use crate::error::{Error, ErrorKind};
 use crate::kit::lasting_watch::{LastingWatch, Scope};
@@ -45,6 +46,7 @@ pub(super) struct Items {
     pub(super) max_items: Option<u32>,
     pub(super) receipts: Receipts,
     pub(super) acks: Acks,
+    pub(super) failures: Failures,
 }
 
 impl Items {
@@ -97,10 +99,11 @@ impl Items {
     }
 
     pub(super) fn check(&self, items: &[NewItem]) -> Result<(), Error> {
-        // Each has to fit into the transaction that puts it back, too, which names it three times: as new, as old, and as claimed.
+        // Each must also fit into the multis that claim and requeue it, which name it up to six
+        // times.
         let back = |item: &NewItem| {
             let name = self.path.as_str().len() + item.name.len();
-            self.size(std::slice::from_ref(item)) + 2 * name
+            self.size(std::slice::from_ref(item)) + 5 * name
         };
         let largest = items.iter().map(back).max().unwrap_or_default();
         let bytes = self.size(items).max(largest);

@@ -7,6 +7,7 @@ use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::builder::{Queue, QueueBuilder};
 use super::consumer::QueueConsumer;
+use super::failures::FailureCursor;
 use super::items::{NewItem, QueuedItem};
 use super::names::{self, Kind};
 use super::put::{Put, Shared};
@@ -19,7 +20,8 @@ macro_rules! queue {
             const KIND: Kind = $kind;
 
             fn of(shared: Arc<Shared>) -> Self {
-                Self { shared }
+                let failures = shared.items.failures.cursor();
+                Self { shared, failures }
             }
 
             fn shared(&self) -> &Shared {
@@ -59,6 +61,9 @@ macro_rules! queue {
 
             /// Begins to take items, each out of the queue before it is handed out: one whose work fails, or whose process dies, is lost. Java
             /// programs without a `lockPath` do so. All consumers of a queue must do it the same way.
+            ///
+            /// End the consumer with [`close`](QueueConsumer::close), which returns the items
+            /// that it has removed but not delivered.
             ///
             /// # Panics
             ///
@@ -126,15 +131,21 @@ macro_rules! queue {
             ///
             /// # Errors
             ///
-            /// Why some items could not be put since the last time. They are lost; the others are in the queue. Or why some could not be
-            /// acknowledged: they are delivered again.
+            /// The latest failure that this handle has not reported yet. The items of a failed put
+            /// are lost; those of a failed ack are delivered again. Every failure is also a
+            /// [background error](Client::background_errors).
+            ///
+            /// Each clone reports a failure once, whichever clone caused it, and so do concurrent
+            /// calls on one handle. Give each task its own clone, and flush the one that it put
+            /// through. A new clone reports an earlier failure only if no other handle has reported
+            /// it.
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Safe: the next call reports the failure.
             #[doc(alias = "flushPuts")]
             pub async fn flush(&self) -> Result<(), Error> {
-                self.shared.flush().await
+                self.failures.report_after(self.shared.flush()).await
             }
 
             fn put_as(
@@ -176,6 +187,7 @@ macro_rules! queue {
 #[derive(Clone, Debug)]
 pub struct DistributedQueue {
     shared: Arc<Shared>,
+    failures: FailureCursor,
 }
 
 queue!(DistributedQueue, Kind::Plain);
@@ -214,6 +226,7 @@ impl DistributedQueue {
 #[derive(Clone, Debug)]
 pub struct DistributedPriorityQueue {
     shared: Arc<Shared>,
+    failures: FailureCursor,
 }
 
 queue!(DistributedPriorityQueue, Kind::Priority);
@@ -263,6 +276,7 @@ impl DistributedPriorityQueue {
 #[derive(Clone, Debug)]
 pub struct DistributedDelayQueue {
     shared: Arc<Shared>,
+    failures: FailureCursor,
 }
 
 queue!(DistributedDelayQueue, Kind::Delay);
@@ -313,6 +327,7 @@ impl DistributedDelayQueue {
 #[derive(Clone, Debug)]
 pub struct DistributedIdQueue {
     shared: Arc<Shared>,
+    failures: FailureCursor,
 }
 
 queue!(DistributedIdQueue, Kind::Id);

@@ -11,6 +11,9 @@
 //! | How many does it take before they are asked for? | [`pace`] | yes |
 //! | In which order are items handed out that were claimed together? | [`in_order`] | yes |
 //! | Who has an item, and what becomes of it? | [`claim`] | |
+//! | How is a claim distinguished from a later one? | [`claim_nodes`] | |
+//! | Which `flush` reports a background failure? | [`failures`] | |
+//! | Where does the item of a cancelled `take` go? | [`removal`] | |
 //! | When does a consumer look at the queue? | [`consumer`] | |
 //! | Is there room, and is an item in the queue exactly once? | [`items`] | |
 //!
@@ -22,8 +25,8 @@
 //!
 //! * An item is handed out only after it was read under its claim, over the same connection.
 //! * Whatever changes an item is sent in the session that owns the claim, and in no other.
-//! * A claim whose answer was lost is looked up, by its owner, before anything is repeated: a delete that is repeated blindly could delete
-//!   the claim of another consumer.
+//! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails
+//!   if the claim has been replaced by that of another consumer.
 //! * An item that nobody has is found by each consumer within [a second](consumer), also if an event was missed.
 //!
 //! # What a put costs
@@ -35,15 +38,18 @@ mod acks;
 mod backlog;
 mod builder;
 mod claim;
+mod claim_nodes;
 mod consumer;
 mod delivery;
 mod envelope;
+mod failures;
 mod in_order;
 mod items;
 mod kinds;
 mod names;
 mod pace;
 mod put;
+mod removal;
 mod sharder;
 mod shelf;
 mod simple;

@@ -122,7 +122,7 @@ struct Background {
 enum Order {
     /// With the room that it needs.
     Put(Vec<NewItem>, OwnedSemaphorePermit),
-    Flush(oneshot::Sender<Result<(), Error>>),
+    Flush(oneshot::Sender<()>),
 }
 
 impl Shared {
@@ -159,24 +159,21 @@ impl Shared {
         background.orders.send(order).map_err(|_| self.closed())
     }
 
-    /// Waits for all that was put in the background.
+    /// Waits for all background puts and acks. Their errors are in `Items::failures`.
     pub(super) async fn flush(&self) -> Result<(), Error> {
-        let put = async {
-            let Some(background) = self.background.get() else {
-                return Ok(());
-            };
-            let (told, done) = oneshot::channel();
-            let asked = background.orders.send(Order::Flush(told));
-            asked.map_err(|_| self.closed())?;
-            done.await.map_err(|_| self.closed())?
-        };
-        put.await.and(self.items.acks.flush().await)
+        if let Some(background) = self.background.get() {
+            let (reply, done) = oneshot::channel();
+            let sent = background.orders.send(Order::Flush(reply));
+            sent.map_err(|_| self.closed())?;
+            done.await.map_err(|_| self.closed())?;
+        }
+        self.items.acks.flush().await;
+        Ok(())
     }
 }
 
 /// The task of the background.
 async fn work(items: Arc<Items>, mut orders: mpsc::UnboundedReceiver<Order>) {
-    let mut result = Ok(());
     let mut next = None;
     loop {
         let order = match next.take() {
@@ -189,7 +186,7 @@ async fn work(items: Arc<Items>, mut orders: mpsc::UnboundedReceiver<Order>) {
         let (first, buffer) = match order {
             Order::Flush(told) => {
                 // Whoever asked may have gone.
-                let _ = told.send(std::mem::replace(&mut result, Ok(())));
+                let _ = told.send(());
                 continue;
             }
             Order::Put(first, buffer) => (first, buffer),
@@ -217,7 +214,7 @@ async fn work(items: Arc<Items>, mut orders: mpsc::UnboundedReceiver<Order>) {
         if let Err(error) = put {
             let what = "items are lost that were put in the background";
             items.client.report_background_error(what, error.clone());
-            result = result.and(Err(error));
+            items.failures.record(error);
         }
         drop(buffers);
     }

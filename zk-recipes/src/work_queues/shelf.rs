@@ -26,6 +26,8 @@ pub(super) struct Shelf {
     pub(super) asked: Notify,
     /// Wakes it from what it waits for without a limit.
     closed: Notify,
+    /// Notified when a caller starts to wait, and when the consumer is closed.
+    polled: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -39,8 +41,10 @@ pub(super) struct State {
     seen: Duration,
     /// When an item was put on the shelf last.
     laid: Duration,
-    /// There is no consumer any more.
+    /// No more items are to be taken.
     pub(super) is_closed: bool,
+    /// There is no consumer any more.
+    pub(super) is_dropped: bool,
     /// There is no task any more.
     is_over: bool,
 }
@@ -52,14 +56,43 @@ impl Shelf {
             state: Mutex::default(),
             asked: Notify::new(),
             closed: Notify::new(),
+            polled: Notify::new(),
         }
     }
 
-    /// There is no consumer any more. The task gives back what is on the shelf.
+    /// Stops the task from taking more items.
     pub(super) fn close(&self) {
         self.state().is_closed = true;
         self.asked.notify_one();
-        self.closed.notify_one();
+        self.closed.notify_waiters();
+        self.polled.notify_waiters();
+    }
+
+    /// Once the task has stopped, takes the errors and the items that are no longer in the queue.
+    pub(super) fn poll_leftovers(&self, cx: &Context<'_>) -> Poll<Vec<Result<Delivery, Error>>> {
+        let mut state = self.state();
+        if !state.is_over {
+            state.waiting = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let errors = std::mem::take(&mut state.errors).into_iter().map(Err);
+        drop(state);
+        // Dropping the other items releases their claims.
+        let removed = self.clear().into_iter().filter(Delivery::is_removed);
+        Poll::Ready(errors.chain(removed.map(Ok)).collect())
+    }
+
+    /// Checks that a caller is still waiting, by waking it and waiting for it to poll again. A
+    /// stream has no other way to notice that a call was cancelled.
+    pub(super) async fn has_waiting_caller(&self) -> bool {
+        let polled = self.polled.notified();
+        self.state().wake();
+        if !self.state().is_closed {
+            // After a timeout, the state below shows that no caller is waiting.
+            let _ = tokio::time::timeout(UNASKED, polled).await;
+        }
+        let state = self.state();
+        state.waiting.is_some() && !state.is_closed
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -76,9 +109,13 @@ impl Shelf {
         &self,
         work: impl Future<Output = T>,
     ) -> Result<T, Setback> {
+        let closed = self.closed.notified();
+        if self.state().is_closed {
+            return Err(Setback::Closed);
+        }
         tokio::select! {
             biased;
-            () = self.closed.notified() => Err(Setback::Closed),
+            () = closed => Err(Setback::Closed),
             done = work => Ok(done),
         }
     }
@@ -108,6 +145,7 @@ impl Shelf {
         }
         state.waiting = Some(cx.waker().clone());
         self.asked.notify_one();
+        self.polled.notify_waiters();
         Poll::Pending
     }
 
@@ -127,6 +165,11 @@ impl Shelf {
         std::mem::take(&mut self.state().ready)
             .into_values()
             .collect()
+    }
+
+    /// Takes the errors that no caller has received.
+    pub(super) fn take_errors(&self) -> VecDeque<Error> {
+        std::mem::take(&mut self.state().errors)
     }
 
     pub(super) fn fail(&self, error: Error) {
@@ -175,6 +218,9 @@ impl State {
 
     /// How many items to claim now.
     pub(super) fn wanted(&self, now: Duration) -> usize {
+        if self.is_closed {
+            return 0;
+        }
         let ready = self.ready.len();
         let ahead = if self.is_busy(now) {
             self.pace.ahead()

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use zk_client::{Client, ErrorCode, IntoData, IntoPath, ZPath};
 
 use super::builder::{Queue, QueueBuilder};
-use super::claim::{Taken, take};
+
 use super::consumer::QueueConsumer;
+use super::failures::FailureCursor;
 use super::items::{NewItem, QueuedItem};
 use super::names::{Kind, Place};
 use super::put::{Put, Shared};
+use super::removal::Removals;
 use crate::error::Error;
 use crate::kit::connection::Connection;
 use crate::kit::patience::Patience;
@@ -43,6 +45,8 @@ pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
     /// Items that were seen and not tried. All others come behind them.
     known: Arc<Mutex<BTreeSet<Place>>>,
+    removals: Arc<Removals>,
+    failures: FailureCursor,
 }
 
 impl Queue for SimpleDistributedQueue {
@@ -50,8 +54,10 @@ impl Queue for SimpleDistributedQueue {
 
     fn of(shared: Arc<Shared>) -> Self {
         Self {
+            failures: shared.items.failures.cursor(),
             shared,
             known: Arc::default(),
+            removals: Arc::default(),
         }
     }
 
@@ -98,10 +104,15 @@ impl SimpleDistributedQueue {
     /// * [`TakenInDoubt`](crate::ErrorKind::TakenInDoubt): the session ended while an item was being taken. The error has the item.
     /// * [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
     ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime.
+    ///
     /// # Cancellation
     ///
-    /// Not safe: an item may be taken and lost. [`take_timeout`](Self::take_timeout) has a limit that loses nothing, and so has
-    /// [`consume_at_most_once`](Self::consume_at_most_once).
+    /// Safe: a delete that has started completes, and its item or error goes to the next call on
+    /// this queue or a clone, or to [`take_cancelled`](Self::take_cancelled). If all clones are
+    /// dropped first, a background task puts the item back at the end of the queue.
     pub async fn take(&self) -> Result<Bytes, Error> {
         let taken = self.take_patiently(&Patience::default()).await?;
         Ok(taken.expect("whoever waits for ever gets an item, or an error"))
@@ -135,8 +146,29 @@ impl SimpleDistributedQueue {
         self.take_timeout(Duration::ZERO).await
     }
 
-    /// Takes items as a stream, each out of the queue before it is handed out. It is safe to be dropped while it waits, which
-    /// [`take`](Self::take) is not. [`Delivery::requeue`](super::Delivery::requeue) puts an item back, at the end; to acknowledge one does nothing.
+    /// Returns the next item that a cancelled [`take`](Self::take) has removed; `None` if there is
+    /// none. It waits for a delete that is in flight, and starts no new one. Call it until it
+    /// returns `None` before closing the client.
+    ///
+    /// # Errors
+    ///
+    /// The error that the cancelled call would have returned.
+    ///
+    /// # Cancellation
+    ///
+    /// As [`take`](Self::take).
+    pub async fn take_cancelled(&self) -> Result<Option<Bytes>, Error> {
+        while let Some(removal) = self.removals.resume() {
+            if let Some(data) = removal.finish(self.path().as_str()).await? {
+                return Ok(Some(data));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes items as a stream, and removes each from the queue before delivering it. End it with
+    /// [`close`](QueueConsumer::close). [`Delivery::requeue`](super::Delivery::requeue) puts an
+    /// item back at the end; acknowledging one does nothing.
     ///
     /// # Panics
     ///
@@ -202,13 +234,19 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// Why some items could not be put since the last time. They are lost; the others are in the queue.
+    /// The latest failure that this handle has not reported yet. The items of a failed put are
+    /// lost. Every failure is also a
+    /// [background error](Client::background_errors).
+    ///
+    /// Each clone reports a failure once, whichever clone caused it, and so do concurrent calls on
+    /// one handle. Give each task its own clone, and flush the one that it put through. A new
+    /// clone reports an earlier failure only if no other handle has reported it.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Safe: the next call reports the failure.
     pub async fn flush(&self) -> Result<(), Error> {
-        self.shared.flush().await
+        self.failures.report_after(self.shared.flush()).await
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeSet<Place>> {
@@ -218,12 +256,20 @@ impl SimpleDistributedQueue {
 
     async fn take_patiently(&self, patience: &Patience) -> Result<Option<Bytes>, Error> {
         let items = &self.shared.items;
-        let failed = |setback| Error::setback(items.path(), setback);
         loop {
+            // Created before the check, so that it misses no later cancellation.
+            let abandoned = self.removals.added.notified();
+            if let Some(data) = self.take_cancelled().await? {
+                return Ok(Some(data));
+            }
             let first = self.known().pop_first();
             let Some(place) = first else {
                 let connection = Connection::new(&items.client);
-                let found = patience.limit(connection, self.find(patience)).await;
+                let found = tokio::select! {
+                    biased;
+                    () = abandoned => continue,
+                    found = patience.limit(connection, self.find(patience)) => found,
+                };
                 match found.transpose()? {
                     Some(true) => continue,
                     _ => return Ok(None),
@@ -247,14 +293,11 @@ impl SimpleDistributedQueue {
             };
             // Without the buffer that it was received in.
             let data = Bytes::copy_from_slice(&node.data);
-            let taken = take(items, &item, node.stat.version, &data).await;
-            match taken.map_err(failed)? {
-                Taken::Ours => {
-                    untried.1 = None;
-                    return Ok(Some(data));
-                }
-                Taken::Gone => untried.1 = None,
-                Taken::InDoubt(error) => return Err(error),
+            let removal = self.removals.start(items, item, node.stat.version, data);
+            let taken = removal.finish(self.path().as_str()).await?;
+            untried.1 = None;
+            if taken.is_some() {
+                return Ok(taken);
             }
         }
     }

@@ -1,0 +1,72 @@
+//! Failures of background puts and acks, and which handles of a queue have reported them.
+//!
+//! As with `fsync` errors on Linux, every handle that exists at the time of a failure reports it
+//! once. A handle that is created later reports it only if no other handle has done so yet.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::error::Error;
+
+/// Shared by all handles of a queue.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Failures(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    count: u64,
+    latest: Option<Error>,
+    /// The highest count that any handle has reported.
+    reported: u64,
+}
+
+impl Failures {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record(&self, error: Error) {
+        let mut state = self.state();
+        state.count += 1;
+        state.latest = Some(error);
+    }
+
+    pub(super) fn cursor(&self) -> FailureCursor {
+        FailureCursor {
+            failures: self.clone(),
+            reported: AtomicU64::new(self.state().reported),
+        }
+    }
+}
+
+/// How many failures one handle has reported. A clone counts separately.
+#[derive(Debug)]
+pub(super) struct FailureCursor {
+    failures: Failures,
+    reported: AtomicU64,
+}
+
+impl Clone for FailureCursor {
+    fn clone(&self) -> Self {
+        self.failures.cursor()
+    }
+}
+
+impl FailureCursor {
+    /// Waits for `flushed`, and returns the latest failure that this handle had not reported when
+    /// the wait began. So concurrent calls all report it, and a cancelled call consumes nothing.
+    pub(super) async fn report_after(
+        &self,
+        flushed: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        let reported = self.reported.load(Ordering::Relaxed);
+        flushed.await?;
+        let mut state = self.failures.state();
+        state.reported = state.count;
+        self.reported.store(state.count, Ordering::Relaxed);
+        match &state.latest {
+            Some(error) if state.count > reported => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+}
