@@ -262,6 +262,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an outcome; [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32
     ///   times.
     ///
+    /// # Re-created nodes
+    ///
+    /// The update starts again if the top node was deleted and created again. A key's node is
+    /// checked by its version only, so the update misses a replacement with the same version that
+    /// happens after this client's last notification.
+    ///
     /// # Cancellation
     ///
     /// *Unknown outcome*: the configuration may be changed.
@@ -275,7 +281,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             change(&mut value);
             let steps = steps(&tree, Some(&old), &self.json(&value)?)?;
             self.check(&tree, &steps)?;
-            if self.commit(steps, &mut attempts).await? {
+            if self.commit(&tree, steps, &mut attempts).await? {
                 return Ok(value);
             }
         }
@@ -303,7 +309,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             }
             let steps = steps(&tree, None, &new)?;
             self.check(&tree, &steps)?;
-            if self.commit(steps, &mut attempts).await? {
+            if self.commit(&tree, steps, &mut attempts).await? {
                 return Ok(true);
             }
         }
@@ -334,27 +340,37 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     }
 
     /// Does all steps or none; false if something is not any more as they need it.
-    async fn commit(&self, steps: Vec<Step>, attempts: &mut Attempts) -> Result<bool, Error> {
+    async fn commit(
+        &self,
+        tree: &Tree,
+        steps: Vec<Step>,
+        attempts: &mut Attempts,
+    ) -> Result<bool, Error> {
         let (path, client) = (self.path(), &self.inner.client);
         let (bytes, limit) = (steps.iter().map(Step::len).sum(), MAX_DATA);
         if bytes > limit {
             let kind = ErrorKind::TooLarge { bytes, limit };
             return Err(Error::new(path.as_str(), kind));
         }
+        let czxid = tree.top().map(|top| top.record.stat().czxid);
         let mut doubt = None;
         let error = loop {
             let add = |multi: &mut zk_client::Multi<'_>| {
                 steps.iter().for_each(|step| step.add_to(multi));
             };
             let done = if steps.iter().any(Step::writes) {
-                self.inner.receipts.commit(add).await
+                self.inner.receipts.commit_fenced(czxid, add).await
             } else {
                 let mut multi = client.multi();
                 add(&mut multi);
-                multi.commit().await.map(drop).map_err(Into::into)
+                multi.commit().await.map(|_| true).map_err(Into::into)
             };
             match done {
-                Ok(()) => return Ok(true),
+                Ok(true) => return Ok(true),
+                // The top node was deleted after it was read.
+                Ok(false) => {
+                    return doubt.map_or(Ok(false), |doubt| Err(Error::of_write(path, doubt)));
+                }
                 // The session has ended. Each step that writes needs what is not so any more once it was done: where all can be done now, they were
                 // not.
                 Err(error) if error.outcome() == Outcome::Unknown => {

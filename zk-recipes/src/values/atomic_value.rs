@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, NodeData, Outcome};
-use zk_proto::{ZPath, ZPathBuf};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, checked, fits};
 use crate::error::{Error, ErrorKind};
@@ -79,7 +79,8 @@ struct Inner {
 #[derive(Clone, Copy, Debug)]
 enum Before {
     Nothing,
-    Version(i32),
+    /// This version of the node with this czxid.
+    Version(i32, Zxid),
     /// Any value.
     Something,
 }
@@ -174,8 +175,10 @@ impl DistributedAtomicValue {
             let Some(new) = change(now.as_ref().map(|node| &node.data[..]))? else {
                 return Ok(None);
             };
-            let before = now.map_or(Before::Nothing, |node| Before::Version(node.stat.version));
-            if let Before::Version(ANY_VERSION) = before {
+            let before = now.map_or(Before::Nothing, |node| {
+                Before::Version(node.stat.version, node.stat.czxid)
+            });
+            if let Before::Version(ANY_VERSION, _) = before {
                 return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
             }
             if self.write(before, &new).await? {
@@ -213,15 +216,19 @@ impl DistributedAtomicValue {
     async fn write(&self, before: Before, new: &Bytes) -> Result<bool, Error> {
         let path = self.path();
         let new = fits(path, new.clone())?;
+        let czxid = match before {
+            Before::Version(_, czxid) => Some(czxid),
+            Before::Nothing | Before::Something => None,
+        };
         let mut doubt = None;
         loop {
-            let written = self.inner.receipts.commit(|multi| {
+            let written = self.inner.receipts.commit_fenced(czxid, |multi| {
                 let new = new.clone();
                 match before {
                     Before::Nothing => {
                         multi.create(path, new);
                     }
-                    Before::Version(version) => {
+                    Before::Version(version, _) => {
                         multi.set_data(path, new).version(version);
                     }
                     Before::Something => {
@@ -229,17 +236,19 @@ impl DistributedAtomicValue {
                     }
                 }
             });
-            let Err(error) = written.await else {
-                return Ok(true);
+            let error = match (written.await, &doubt) {
+                (Ok(false), Some(doubt)) => return Err(Error::of_write(path, Clone::clone(doubt))),
+                (Ok(written), _) => return Ok(written),
+                (Err(error), _) => error,
             };
             let is_conflict = match before {
                 Before::Nothing => error.is_node_exists(),
-                Before::Version(_) => error.is_bad_version() || error.is_no_node(),
+                Before::Version(..) => error.is_bad_version() || error.is_no_node(),
                 Before::Something => error.is_no_node(),
             };
             match before {
                 // The session has ended. What needs a certain version, or nothing, cannot be done twice: where it can be done now, it was not.
-                Before::Nothing | Before::Version(_) if error.outcome() == Outcome::Unknown => {
+                Before::Nothing | Before::Version(..) if error.outcome() == Outcome::Unknown => {
                     doubt.get_or_insert(error);
                 }
                 Before::Nothing if error.is_no_node() => {
@@ -319,7 +328,8 @@ impl DistributedAtomicValue {
     }
 
     /// Deletes the node, with the receipts of all who change it, and says whether there was one. A node that somebody makes in its place
-    /// afterwards stays, also if the answer is lost and the request is repeated.
+    /// afterwards stays, also if the answer is lost and the request is repeated. The exception is
+    /// a node that replaces it between the read and the delete of one attempt.
     ///
     /// # Errors
     ///

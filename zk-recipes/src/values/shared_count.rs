@@ -117,6 +117,7 @@ impl SharedCount {
     }
 
     /// Sets the number if nobody has set it since `seen` was read. `None` if somebody has; then read it again.
+    /// A re-created node is handled as in [`SharedValue::try_set`].
     ///
     /// # Errors
     ///
@@ -133,7 +134,7 @@ impl SharedCount {
     ) -> Result<Option<VersionedCount>, Error> {
         let set = self
             .value
-            .try_set_version(seen.version, bytes(value).into());
+            .try_set_version(seen.version, seen.zxid, bytes(value).into());
         let set = set.await?;
         Ok(set.map(|set| VersionedCount {
             value,

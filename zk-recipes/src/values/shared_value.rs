@@ -167,6 +167,11 @@ impl SharedValue {
 
     /// Sets the value if nobody has set it since `seen` was read. `None` if somebody has; then read it again.
     ///
+    /// A node that was deleted and created again counts as changed. That check is a separate read,
+    /// because Curator's layout offers only the version for an atomic one: it misses a replacement
+    /// with the same version between the read and the write. A
+    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue) does not have this race.
+    ///
     /// # Errors
     ///
     /// As [`set`](Self::set); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
@@ -180,19 +185,31 @@ impl SharedValue {
         seen: &VersionedValue,
         data: impl IntoData,
     ) -> Result<Option<VersionedValue>, Error> {
-        self.try_set_version(seen.version, data.into_data()).await
+        self.try_set_version(seen.version, seen.zxid, data.into_data())
+            .await
     }
 
     pub(super) async fn try_set_version(
         &self,
         seen: i32,
+        mzxid: Zxid,
         data: Bytes,
     ) -> Result<Option<VersionedValue>, Error> {
         if seen == ANY_VERSION {
             return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
         }
         let data = fits(self.path(), data)?;
-        let set = self.inner.asking.set_data(self.path(), data.clone());
+        // Versions restart when the node is created again; zxids do not.
+        let client = &self.inner.asking;
+        let (synced, found) =
+            tokio::join!(biased; client.sync(self.path()), client.exists(self.path()).send());
+        let found = synced
+            .and(found)
+            .map_err(|error| Error::failed(self.path(), error))?;
+        if found.is_none_or(|stat| stat.mzxid != mzxid) {
+            return Ok(None);
+        }
+        let set = client.set_data(self.path(), data.clone());
         match set.version(seen).send().await {
             Ok(stat) => Ok(Some(VersionedValue {
                 data,
