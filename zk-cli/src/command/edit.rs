@@ -53,20 +53,30 @@ impl Edit {
         let mut writes = "set";
         let written = match edited {
             Ok(()) => {
-                let set = client.set_data(path, after).version(before.stat.version);
-                // Whoever else writes the same text at the same time wants the same.
-                set.idempotent().await.map_err(|error| {
-                    if error.is_bad_version() {
-                        let text = "somebody else has written it meanwhile, and get shows what";
-                        return Failure::new(format!("{path}: {text}"));
+                async {
+                    // A node that was created again during the edit can have the same version.
+                    client.sync(path).await?;
+                    let now = client.exists(path).await?;
+                    if now.is_some_and(|now| now.czxid != before.stat.czxid) {
+                        let text = "the node was deleted and created again; nothing was written";
+                        return Err(Failure::new(format!("{path}: {text}")));
                     }
-                    if error.is_no_node() {
-                        writes = "create";
-                        let text = "somebody else has deleted it meanwhile";
-                        return Failure::new(format!("{path}: {text}"));
-                    }
-                    error.into()
-                })
+                    let set = client.set_data(path, after).version(before.stat.version);
+                    // Whoever else writes the same text at the same time wants the same.
+                    set.idempotent().await.map_err(|error| {
+                        if error.is_bad_version() {
+                            let text = "somebody else has written it meanwhile, and get shows what";
+                            return Failure::new(format!("{path}: {text}"));
+                        }
+                        if error.is_no_node() {
+                            writes = "create";
+                            let text = "somebody else has deleted it meanwhile";
+                            return Failure::new(format!("{path}: {text}"));
+                        }
+                        error.into()
+                    })
+                }
+                .await
             }
             Err(failure) => Err(failure),
         };

@@ -75,6 +75,19 @@ fn what_an_editor_changes_is_written_once() {
 }
 
 #[test]
+fn edit_spares_a_node_that_was_recreated_meanwhile() {
+    let world = Fixture::start();
+    world.text(&["create", "/config", "mine"]);
+    let zk = env!("CARGO_BIN_EXE_zk");
+    let recreate = format!("{zk} delete /config; {zk} create /config theirs");
+    let desk = Desk::with(&format!("{recreate}; echo better > \"$1\""));
+    let (status, text) = desk.edited(&world, "/config");
+    assert_eq!((status, desk.left().len()), (1, 1), "{text}");
+    assert!(text.contains("deleted and created again"), "{text}");
+    assert_eq!(world.text(&["get", "/config"]), "theirs");
+}
+
+#[test]
 fn what_cannot_be_written_stays_in_a_file() {
     let world = Fixture::start();
     world.text(&["create", "/config", "mine"]);

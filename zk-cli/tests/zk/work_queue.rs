@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::wait_until;
+use zk_client::OpCode;
 
 use crate::support::{Fixture, Ran, Running, zk};
 
@@ -305,4 +306,21 @@ async fn an_item_goes_to_others_when_no_server_answers_its_taker() {
     );
     let ran = world.zk(&["queue", "/a", "take"]);
     assert_eq!((ran.status, ran.bytes.len()), (0, LONG + 1), "{}", ran.err);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signal_during_the_delete_of_a_simple_item_does_not_lose_it() {
+    let world = Fixture::start();
+    let proxy = Proxy::start(world.addr).await.unwrap();
+    world.text(&["queue", "/a", "--kind", "simple", "put", "one"]);
+    proxy.hold_at_request(&[OpCode::MULTI]);
+    let take = ["queue", "/a", "--kind", "simple", "take"];
+    let taker = Running::start(zk(proxy.addr(), &take));
+    wait_until("the delete", || proxy.requests().contains(&OpCode::MULTI));
+    taker.signal("TERM");
+    proxy.heal();
+    let ran = taker.ended();
+    // The reply may overtake the signal. The item is then printed instead of put back.
+    let left = world.zk(&["queue", "/a", "--kind", "simple", "peek"]);
+    assert_eq!(ran.out() + &left.out(), "one\n", "{}", ran.err);
 }

@@ -7,9 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use zk_recipes::{Delivery, ErrorKind};
+use zk_recipes::{Delivery, ErrorKind, QueueConsumer};
 
-use super::{Place, finish};
+use super::{FINISHING, Kind, Place, finish};
 use crate::arguments::duration;
 use crate::failure::{Failure, LOST, NOT_GRANTED};
 use crate::hold::Signals;
@@ -68,14 +68,22 @@ impl Take {
             }
             let item = tokio::select! {
                 biased;
-                signal = signals.end() => return Err(not_taken(format!("{signal} came"))),
-                item = consumer.next() => item,
-                () = &mut time_is_up => {
-                    if !client.state().is_connected() {
-                        return Err(Failure::unreachable(format!("{path}: no server answers in time")));
-                    }
-                    return Err(not_taken("the time is up".to_owned()));
+                signal = signals.end() => Err(not_taken(format!("{signal} came"))),
+                item = consumer.next() => Ok(item),
+                () = &mut time_is_up => Err(if client.state().is_connected() {
+                    not_taken("the time is up".to_owned())
+                } else {
+                    Failure::unreachable(format!("{path}: no server answers in time"))
+                }),
+            };
+            let item = match item {
+                Ok(item) => item,
+                // Only this kind removes an item before delivering it.
+                Err(failure) if place.kind == Kind::Simple => {
+                    put_back(path, consumer).await?;
+                    return Err(failure);
                 }
+                Err(failure) => return Err(failure),
             };
             let Some(item) = item.transpose()? else {
                 return Err(not_taken("the client was closed".to_owned()));
@@ -93,6 +101,23 @@ impl Take {
 }
 
 const IN_DOUBT: &str = "it may have been printed, and others may get it, too";
+
+/// Requeues an item whose delete was in flight when the wait ended.
+async fn put_back(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
+    let requeue = async {
+        for item in consumer.close().await {
+            item?.requeue().await?;
+        }
+        Ok::<_, zk_recipes::Error>(())
+    };
+    let why = match tokio::time::timeout(FINISHING, requeue).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "the server did not reply in time".to_owned(),
+    };
+    let text = format!("{path}: an item that was being taken may be lost: {why}");
+    Err(Failure::with_status(LOST, text))
+}
 
 /// Prints an item, and takes it out of the queue.
 async fn hand_over(path: &str, item: Delivery, output: &Output) -> Result<(), Failure> {
