@@ -195,6 +195,8 @@ impl LeaderSelector {
     /// # Cancellation
     ///
     /// Safe: the work is dropped first; then the leadership, or the place in the queue, is given up in the background.
+    /// This function returns only after it has released the leadership, so cancelling it can drop
+    /// the output of work that has finished. Record results that matter inside the work.
     #[doc(alias = "takeLeadership")]
     #[doc(alias = "LeaderSelectorListener")]
     pub async fn run<T, E, F>(
