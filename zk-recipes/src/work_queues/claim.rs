@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use zk_client::{CreateMode, ErrorCode, Multi, Outcome, Stat};
+use zk_client::{CreateMode, ErrorCode, Multi, Outcome, QuorumHeartbeat, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::claim_nodes::{ClaimNodes, CreateError};
@@ -100,7 +100,12 @@ impl Claims {
                 Err(CreateError::Failed(error)) => return Err(error.into()),
             }
         };
+        let heartbeat = client.quorum_heartbeat();
+        if !client.wait_until_safe(session).await {
+            return Err(connection.now().into());
+        }
         let claim = Claim {
+            _heartbeat: Some(heartbeat),
             nodes,
             claims: self,
             place,
@@ -154,6 +159,7 @@ impl Claims {
             }
         }
         let claim = Claim {
+            _heartbeat: None,
             nodes: ClaimNodes::new(self.items.lock_path.as_path(), &place.name),
             claims: self,
             place,
@@ -251,6 +257,8 @@ pub(super) struct Claim {
     /// Whether the user has seen an item of it.
     pub(super) handed: AtomicBool,
     node: Mutex<Node>,
+    /// `None` unless the claim is kept.
+    _heartbeat: Option<QuorumHeartbeat>,
 }
 
 /// What is in the node still.
