@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use crate::failure::{Outcome, Tried};
 use crate::goals::Verdict;
 use crate::procfs;
-use crate::recipes::{Load, Recipe};
+use crate::recipes::{self, Load, Recipe};
 use crate::sample::{Sample, Spread};
 use crate::server::{Forcing, Kind, Programs, Server};
 use crate::table::{self, Table};
 use crate::warm_up;
-use crate::workload::{self, Span, Workload};
+use crate::workload::{Span, Workload};
 
 const RAW: &str = "raw operations";
 const SDK: &str = "InterProcessMutex";
