@@ -33,12 +33,12 @@ fn a_session_outlives_work_that_blocks_the_runtime() {
     let session = client.session_id();
     runtime.block_on(async {
         // No await, while the server answers so many pings; each of them is sent some time after the last one.
-        let (mut answered, mut safe_for) = (0, client.safe_for());
+        let (mut answered, mut trusted_for) = (0, client.trusted_for());
         while answered < 3 {
             assert_eq!(client.state().session_id(), Some(session));
             std::thread::park_timeout(Duration::from_millis(1));
-            let before = std::mem::replace(&mut safe_for, client.safe_for());
-            answered += u32::from(safe_for > before);
+            let before = std::mem::replace(&mut trusted_for, client.trusted_for());
+            answered += u32::from(trusted_for > before);
         }
         client.create("/a", "").await.unwrap();
     });
