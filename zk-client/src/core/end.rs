@@ -130,6 +130,7 @@ impl<S: ReplyTo> SessionCore<S> {
         } else {
             self.rotation.after_failure(now)
         };
+        let until = self.limit_backoff(now, until);
         self.report_failed_rounds(rounds);
         self.phase = Phase::Waiting { until };
         if now >= until {

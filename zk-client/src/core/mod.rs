@@ -153,6 +153,8 @@ pub(crate) struct SessionCore<S> {
     evidence: Evidence,
     /// Whether anything relies on the safety deadline.
     holding: bool,
+    /// The host that timed out last, and until when holders avoid it.
+    silent_host: Option<(usize, Time)>,
     rotation: Rotation,
     attempts: Attempts,
     /// Since when somebody waits for a connection.
@@ -197,6 +199,7 @@ impl<S: ReplyTo> SessionCore<S> {
             keepalive: Keepalive::new(timeout_ms),
             evidence: Evidence::default(),
             holding: false,
+            silent_host: None,
             rotation: Rotation::new(hosts.len(), config.jitter_ms, config.seed),
             attempts: Attempts::new(hosts),
             waiting_since: None,
@@ -357,15 +360,15 @@ impl<S: ReplyTo> SessionCore<S> {
             self.give_up_waiting();
         }
         if self.failover_at().is_some_and(|at| now >= at) {
-            self.drop_connection(now, "timed out waiting for a quorum heartbeat".into());
+            self.time_out(now, "timed out waiting for a quorum heartbeat");
         }
         match &mut self.phase {
             Phase::Waiting { until } if now >= *until => self.connect(now),
             Phase::Opening { deadline, .. } if now >= *deadline => {
-                self.drop_connection(now, "no connection in time".into());
+                self.time_out(now, "no connection in time");
             }
             Phase::Greeting { deadline, .. } if now >= *deadline => {
-                self.drop_connection(now, "connected, but no handshake in time".into());
+                self.time_out(now, "connected, but no handshake in time");
             }
             Phase::Live { .. } if now >= self.keepalive.read_deadline() => {
                 self.drop_connection(now, "nothing heard for too long".into());
@@ -424,8 +427,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn connect(&mut self, now: Time) {
-        let host = self.rotation.take();
-        let allowed_ms = self.keepalive.connect_ms(self.rotation.hosts());
+        let (host, allowed_ms) = self.next_attempt(now);
         self.phase = Phase::Opening {
             host,
             deadline: now.plus(allowed_ms),

@@ -206,6 +206,43 @@ impl<S: ReplyTo> SessionCore<S> {
         at.filter(|_| self.wants_heartbeats())
     }
 
+    /// Returns the next host to try, and the timeout of that attempt.
+    ///
+    /// A frozen server accepts connections and never replies. While work is running, one attempt
+    /// with the usual timeout could use up all the time that is left until the deadline.
+    pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
+        let hosts = self.rotation.hosts();
+        let (host, usual_ms) = (self.rotation.take(), self.keepalive.connect_ms(hosts));
+        let is_working = self.holding && self.session_unsafe().is_some_and(|at| now < at);
+        if !is_working || hosts == 1 {
+            return (host, usual_ms);
+        }
+        let host = match self.silent_host {
+            Some((silent, until)) if silent == host && now < until => self.rotation.take(),
+            _ => host,
+        };
+        (host, usual_ms.min(self.timeout_ms().div_ceil(10)))
+    }
+
+    /// Drops a connection that timed out, and makes the next attempts avoid its host.
+    pub(super) fn time_out(&mut self, now: Time, why: &'static str) {
+        if let Phase::Opening { host, .. }
+        | Phase::Greeting { host, .. }
+        | Phase::Live { host, .. } = self.phase
+        {
+            self.silent_host = Some((host, now.plus(self.timeout_ms() / 4)));
+        }
+        self.drop_connection(now, why.into());
+    }
+
+    /// Shortens a reconnect backoff that could outlast the deadline of something held.
+    pub(super) fn limit_backoff(&self, now: Time, until: Time) -> Time {
+        match self.holding && self.session.is_some() {
+            true => until.min(now.plus(self.timeout_ms().div_ceil(32))),
+            false => until,
+        }
+    }
+
     /// Sends a heartbeat if one is due.
     pub(super) fn send_heartbeat(&mut self, now: Time) {
         if self.heartbeat_at().is_none_or(|at| now < at) {

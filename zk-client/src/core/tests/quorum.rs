@@ -157,3 +157,28 @@ fn opting_out_trusts_replies_and_sends_no_heartbeats() {
         "{heartbeats}, {least}"
     );
 }
+
+/// The other hosts refuse connections until their election ends, as Apache ZooKeeper's do.
+#[test]
+fn holder_reconnects_in_time_despite_a_frozen_host_and_backoff() {
+    for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {
+        let mut script = Script::holding(config(3));
+        script.serve(2 * T + phase * T / 30, ErrorCode::OK);
+        let elected = script.now + T / 3;
+        script.lose();
+        loop {
+            // With 3, no host is frozen.
+            let is_frozen = script.until_connect() == frozen;
+            script.log.clear();
+            if is_frozen {
+                script.input(Input::Opened);
+                script.core.outgoing().clear();
+            } else if script.now < elected {
+                script.lose();
+            } else {
+                break;
+            }
+        }
+        assert!(script.safe_ms() > 0, "host {frozen}, phase {phase}");
+    }
+}
