@@ -69,6 +69,7 @@ pub async fn isolated_holders_stop_in_time(
             });
         }
         outlive_first_deadline(&holders[1]).await;
+        println!("isolating the {role} at tickTime={tick_ms}");
         ensemble.isolate(Some(isolated));
         soon(contenders.join_all()).await;
         ensemble.isolate(None);

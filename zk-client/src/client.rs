@@ -215,6 +215,10 @@ impl Client {
     /// the session timeout on a healthy connection. It keeps counting down through a lost connection, and is
     /// zero without a session or while the client closes.
     ///
+    /// The client replaces an expired session, and this then describes the new one. To guard an
+    /// ephemeral node, call it on a view [`with_session`](Self::with_session) of the node's owner,
+    /// where it stays zero after that session.
+    ///
     /// Stop work under a lock when this reaches zero. [`Lost`](SessionState::Lost) comes later.
     ///
     /// # Assumptions
@@ -227,8 +231,9 @@ impl Client {
     ///
     /// What must never happen twice also needs a fencing token, checked where it takes effect.
     pub fn safe_for(&self) -> Duration {
-        match self.with_state(Trust::safe) {
-            (state, safe) if state.session_id().is_some() => safe,
+        let (state, safe) = self.with_state(Trust::safe);
+        match (state.session_id(), self.view.session()) {
+            (Some(current), pinned) if pinned.is_none_or(|pinned| pinned == current) => safe,
             _ => Duration::ZERO,
         }
     }

@@ -19,14 +19,22 @@ use crate::trust::Trust;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use std::time::Duration;
+///
 /// use zk_client::CreateMode;
 ///
 /// let node = client.create("/owner", "").mode(CreateMode::Ephemeral).await?;
-/// let _heartbeat = client.quorum_heartbeat();
-/// if client.wait_until_safe(node.stat.ephemeral_owner).await {
-///     // The session, and so the node, cannot expire within this time.
-///     assert!(!client.safe_for().is_zero());
+/// let session = node.stat.ephemeral_owner;
+/// // In this view, `safe_for` stays zero once the session has ended.
+/// let owner = client.with_session(session);
+/// let _heartbeat = owner.quorum_heartbeat();
+/// owner.wait_until_safe(session).await;
+///
+/// let mut steps = 0;
+/// while steps < 10 && owner.safe_for() > Duration::from_secs(1) {
+///     steps += 1; // Work that takes less than a second.
 /// }
+/// assert_eq!(steps, 10);
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -59,25 +67,29 @@ impl Client {
     /// Waits until a quorum has recently confirmed `session`. Returns false if the session ends
     /// first.
     ///
-    /// This sends nothing if [`safe_for`](Self::safe_for) is at least a quarter of the session
-    /// timeout. Otherwise it runs the [heartbeat](Self::quorum_heartbeat) until the deadline moves
-    /// into the future, which normally takes one or two commits. It keeps waiting while there is no
-    /// quorum, or while a commit takes longer than about a quarter of the session timeout.
+    /// This sends nothing if [`safe_for`](Self::safe_for) is more than a third of the session
+    /// timeout. Otherwise it runs the [heartbeat](Self::quorum_heartbeat), which normally achieves
+    /// that in one or two commits. If commits are too slow for that, any deadline in the future
+    /// will do. It keeps waiting while there is no quorum, or while a commit takes longer than
+    /// about a quarter of the session timeout.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     pub async fn wait_until_safe(&self, session: SessionId) -> bool {
         let trust = &self.shared().trust;
-        let initial = trust.safety_deadline();
+        let (mut deadline, mut extensions) = (trust.safety_deadline(), 0);
         let mut waiting = None;
         loop {
             let extended = trust.extended().notified();
-            // The clock before the state: if that still names this session, so did the clock.
-            let required = match trust.safety_deadline() == initial {
-                true => self.session_timeout() / 4,
-                false => Duration::ZERO,
+            let previous = std::mem::replace(&mut deadline, trust.safety_deadline());
+            extensions += u32::from(deadline != previous);
+            // The first extension may only confirm old evidence. The second is as good as it gets.
+            let required = match extensions {
+                0 | 1 => self.session_timeout() / 3,
+                _ => Duration::ZERO,
             };
+            // The clock before the state: if that still names this session, so did the clock.
             let is_safe = self.safe_for() > required;
             if self.state().session_id() != Some(session) {
                 return false;

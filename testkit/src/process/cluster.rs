@@ -1,7 +1,7 @@
 //! The servers of an ensemble.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use super::{Server, failed, reserve_port};
@@ -67,6 +67,10 @@ impl Cluster {
     pub async fn route_through_proxies(&mut self) -> Result<Vec<([usize; 2], Proxy)>, String> {
         let mut proxies = Vec::new();
         for from in 0..self.members.len() {
+            // Apache calls a member back at the election address that it announces, which would
+            // bypass the proxy, unless that is the wildcard address.
+            let wildcard = |addr: SocketAddr| (Ipv4Addr::UNSPECIFIED, addr.port()).into();
+            self.route(from, from, self.peer_addrs(from).map(wildcard));
             for to in (0..self.members.len()).filter(|to| *to != from) {
                 let mut addrs = self.peer_addrs(to);
                 for addr in &mut addrs {

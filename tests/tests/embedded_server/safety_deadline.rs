@@ -136,3 +136,34 @@ async fn work_survives_a_connection_that_dies_silently() {
         guard.run(sleep(length)).await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn guard_starts_with_a_third_of_the_timeout_after_any_idle_time() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    proxy.latency(Duration::from_millis(1));
+    let client = proxy.client(TIMEOUT).await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    for idle in 0..100 {
+        sleep(TIMEOUT / 50 * idle).await;
+        let guard = mutex.acquire().await.unwrap();
+        assert!(guard.safe_for() > TIMEOUT / 3, "after {idle}/50 timeouts");
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn view_of_an_expired_session_is_not_safe_in_the_next() {
+    let server = Simulated::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(TIMEOUT).await;
+    let session = client.session_id();
+    let view = client.with_session(session);
+    assert_eq!(view.safe_for(), TIMEOUT);
+    proxy.silence(true);
+    sleep(TIMEOUT * 2).await;
+    proxy.silence(false);
+    client.exists("/").await.unwrap();
+    assert!(!client.safe_for().is_zero() && view.safe_for().is_zero());
+    assert!(!view.wait_until_safe(session).await);
+}
