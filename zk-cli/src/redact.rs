@@ -11,9 +11,17 @@ pub(crate) fn suggests_credentials(argument: &str) -> bool {
     let names = ["addauth", "digest", "--auth", "--to-auth"];
     // `auth::cdrwa` is an ACL entry without a password.
     let has_id = |(at, scheme): (usize, &str)| !argument[at + scheme.len()..].starts_with(':');
+    // `scheme:user:password:perms`, also with a mistyped scheme.
+    let is_acl_entry = |entry: &str| {
+        let perms = entry.rsplit(':').next().unwrap_or_default();
+        entry.matches(':').count() >= 3
+            && !entry.starts_with("ip:")
+            && perms.chars().all(|letter| "cdrwa".contains(letter))
+    };
     names.contains(&&*argument)
         || argument.starts_with("--auth=")
         || argument.starts_with("--to-auth=")
         || argument.contains("digest:")
         || argument.match_indices("auth:").any(has_id)
+        || argument.split(',').any(is_acl_entry)
 }

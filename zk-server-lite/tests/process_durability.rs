@@ -618,6 +618,15 @@ fn start_member(dir: &Path, more: &str) -> Server {
 }
 
 #[test]
+fn member_warns_of_session_timeouts_below_two_ticks() {
+    for (more, warns) in [("", false), ("minSessionTimeout=1", true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = start_member(dir.path(), more).log();
+        assert_eq!(log.contains("less than two ticks"), warns, "{log}");
+    }
+}
+
+#[test]
 fn member_without_session_secret_warns_of_hijacking() {
     let secret = "zkServerLite.sessionSecret=0123456789abcdef";
     for (more, warns) in [("", true), (secret, false)] {

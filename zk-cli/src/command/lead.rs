@@ -73,16 +73,7 @@ impl Latch {
         let guard = guard.ok_or_else(|| self.hold.others_hold(path))?;
         let leads = leads(path, &self.id, guard.fencing_token());
         let term = Guarded::of(guard, &[path]);
-        let end = lead(
-            &client,
-            term,
-            path,
-            &leads,
-            &self.hold,
-            &mut signals,
-            output,
-        )
-        .await?;
+        let end = lead(client, term, path, &leads, &self.hold, &mut signals, output).await?;
         end.status(path)
     }
 }

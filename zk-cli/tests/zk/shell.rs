@@ -154,13 +154,14 @@ fn passwords_appear_neither_in_errors_nor_in_the_history_listing() {
                   addauth digest bob hunter2\n\
                   setAcl /a auth:bob:pass,hunter2:cdrwa\n\
                   setAcl /a auth:bob:@hunter2\n\
+                  setAcl /a digets:bob:hunter2:r\n\
                   setAcl /a -v auth:bob:hunter2:cdrwa\n\
                   create /a some data auth:bob:hunter2:cdrwa\n\
                   redo 0\n\
                   history\n";
     let ran = world.zk_with(script.as_bytes(), &["shell"]);
-    assert_eq!(ran.err.lines().count(), 5, "{}", ran.err);
-    assert!(ran.out().contains("7 - history"), "{}", ran.out());
+    assert_eq!(ran.err.lines().count(), 6, "{}", ran.err);
+    assert!(ran.out().contains("8 - history"), "{}", ran.out());
     let mut shown = ran.out() + &ran.err;
     for words in [
         &["--auth", "digest", "bob:hunter2", "ls", "/"][..],

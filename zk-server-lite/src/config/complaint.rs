@@ -123,6 +123,12 @@ pub enum ConfigWarning {
         /// Counted from 1.
         line: usize,
     },
+    /// An unknown key without a value. It is not quoted, because it may be a password that has
+    /// wrapped onto the next line.
+    NoValue {
+        /// Counted from 1.
+        line: usize,
+    },
     /// A key nobody knows.
     Unknown {
         /// Counted from 1.
@@ -182,6 +188,7 @@ impl ConfigWarning {
         match self {
             Self::NoEffect { line, .. }
             | Self::RequireClientAuthScheme { line }
+            | Self::NoValue { line }
             | Self::Unknown { line, .. }
             | Self::SetAgain { line, .. }
             | Self::UnknownWord { line, .. }
@@ -239,6 +246,7 @@ impl std::fmt::Display for ConfigWarning {
                  ZooKeeper: anonymous clients are served. The real key is \
                  sessionRequireClientSASLAuth, which this server cannot enforce"
             ),
+            Self::NoValue { line } => write!(f, "line {line} is ignored: expected KEY=VALUE"),
             Self::Unknown { line, key } => write!(f, "line {line}: {key} is not a known key"),
             Self::SetAgain { line, key, again } => {
                 write!(

@@ -40,27 +40,35 @@ pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
 
 fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), ConfigError> {
     let spelled = without_byte_order_mark(&property.key).unwrap_or(&property.key);
-    let key = plain(spelled);
+    if spelled.starts_with("-D") {
+        return Err(ConfigError::Contradiction(format!(
+            "line {}: a JVM flag has no effect in zoo.cfg; write -Dzookeeper.KEY=VALUE as KEY=VALUE",
+            property.line
+        )));
+    }
+    // A key in the wrong case still shows what the operator intends.
+    let key = plain(spelled).to_ascii_lowercase();
+    let key = key.as_str();
     let text = property.value.trim();
     let is_true = || Value::new(property).truth();
     let tls_key = key.strip_prefix("ssl.");
     let tls_key = tls_key.map(|rest| rest.strip_prefix("quorum.").unwrap_or(rest));
     let feature = match (key, tls_key) {
-        ("sessionRequireClientSASLAuth", _) if is_true()? => "SASL",
+        ("sessionrequireclientsaslauth", _) if is_true()? => "SASL",
         ("enforce.auth.enabled", _) if is_true()? => "mandatory authentication",
         // The switch that goes with the list may have been a JVM flag.
         ("enforce.auth.schemes", _) if !text.is_empty() && !enforcement_is_disabled => {
             "mandatory authentication"
         }
         (
-            "quorum.auth.enableSasl"
-            | "quorum.auth.learnerRequireSasl"
-            | "quorum.auth.serverRequireSasl",
+            "quorum.auth.enablesasl"
+            | "quorum.auth.learnerrequiresasl"
+            | "quorum.auth.serverrequiresasl",
             _,
         ) if is_true()? => "SASL between members",
-        ("sslQuorum", _) if is_true()? => "TLS between members",
+        ("sslquorum", _) if is_true()? => "TLS between members",
         ("audit.enable", _) if is_true()? => "audit log",
-        ("DigestAuthenticationProvider.digestAlg", _)
+        ("digestauthenticationprovider.digestalg", _)
             if !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) =>
         {
             "digest algorithm but SHA1"
@@ -68,7 +76,7 @@ fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), C
         (_, Some("crl" | "ocsp")) if is_true()? => "TLS",
         (_, Some("ciphersuites")) if !text.is_empty() => "TLS",
         ("java.security.auth.login.config", _)
-        | (_, Some("keyStore.location" | "trustStore.location"))
+        | (_, Some("keystore.location" | "truststore.location"))
             if !text.is_empty() =>
         {
             return File::open(text).map(drop).map_err(|error| {
@@ -78,7 +86,7 @@ fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), C
                 ))
             });
         }
-        _ if key.starts_with("authProvider.") && !only_grants(text) => {
+        _ if key.starts_with("authprovider.") && !only_grants(text) => {
             "such authentication provider"
         }
         _ => return Ok(()),

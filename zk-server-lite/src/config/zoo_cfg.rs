@@ -287,6 +287,9 @@ impl Draft {
                     key: property.key.clone(),
                     feature,
                 },
+                None if property.value.is_empty() => ConfigWarning::NoValue {
+                    line: property.line,
+                },
                 None => ConfigWarning::Unknown {
                     line: property.line,
                     key: property.key.clone(),

@@ -132,8 +132,9 @@ impl Seat {
         if config.session_secret.is_none() {
             tracing::warn!(
                 "zkServerLite.sessionSecret is not set: session passwords can be computed from \
-                 session ids, so any client can hijack a session. Set the same secret on all \
-                 members once none of them runs Apache ZooKeeper"
+                 session ids, so any client can hijack a session. Once no member runs Apache \
+                 ZooKeeper, set the same secret of at least 16 characters on all of them; that \
+                 ends all existing sessions"
             );
         }
         let addresses = Addresses {

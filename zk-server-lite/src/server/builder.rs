@@ -169,6 +169,13 @@ impl ZkServerBuilder {
     /// # Cancellation
     /// Safe: if the future is dropped, the server stops as soon as it has started.
     pub async fn start(self) -> Result<ZkServer, StartError> {
+        let shortest = i64::from(self.config.min_timeout_ms());
+        if self.config.ensemble.is_some() && shortest < 2 * i64::from(self.config.tick_ms) {
+            tracing::warn!(
+                "minSessionTimeout is less than two ticks: with such a short session, a lock holder \
+                 in a partition may overlap with the next holder"
+            );
+        }
         let seat = match &self.config.ensemble {
             Some(_) if self.config.data_dir.is_none() => {
                 let reason = "a member needs a data directory: its numbers must not be forgotten";

@@ -464,6 +464,7 @@ fn restrictions_that_cannot_be_enforced_prevent_the_start() {
     for line in [
         "sessionRequireClientSASLAuth=true",
         "sessionRequireClientSASLAuth=TRUE ",
+        "sessionRequireClientSaslAuth=true",
         "sessionRequireClientSASLAuth=\"true\"",
         "zookeeper.sessionRequireClientSASLAuth=true",
         // To Apache ZooKeeper these are two keys, and the first one counts.
@@ -544,5 +545,22 @@ fn settings_that_restrict_nothing_only_warn() {
     assert!(
         warning.contains("protects nothing") && warning.contains("sessionRequireClientSASLAuth"),
         "{warning}"
+    );
+}
+
+#[test]
+fn jvm_flag_is_refused_and_a_wrapped_password_is_not_quoted() {
+    let base = "dataDir=/data\nclientPort=2181\n";
+    let flag = parse(&format!("{base}-Dzookeeper.ssl.keyStore.password=hunter2"));
+    let error = flag.config.unwrap_err().to_string();
+    assert!(
+        error.contains("line 3: a JVM flag") && !error.contains("hunter2"),
+        "{error}"
+    );
+
+    let wrapped = parse(&format!("{base}ssl.trustStore.password=\nhunter2"));
+    assert_eq!(
+        wrapped.warnings.last(),
+        Some(&ConfigWarning::NoValue { line: 4 })
     );
 }

@@ -1,6 +1,7 @@
 //! Sessions that reconnect: revalidation with the leader, and fencing of older connections.
 //!
-//! Once a session has attached to a connection, no request from an older one may commit.
+//! Once a session has attached to a connection, no request from an older one may commit. The
+//! order of connections is the order in which the leader receives their handshakes.
 //!
 //! * **On one member**, the handshake closes the older connection.
 //! * **Within an epoch**, the leader rejects requests from any member but the session's owner, as
