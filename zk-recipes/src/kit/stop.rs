@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::hold_state::{HoldState, Loss};
 
-/// Until when work under something held goes on, once its session is not heard of any more. The moments in the order in which
-/// they come:
+/// Until when work under something held goes on, once its session is not heard of any more. Each choice also stops at
+/// the moments below it:
 ///
 /// | | when | who else may hold |
 /// |---|---|---|

@@ -45,16 +45,19 @@ const MOVE_FAILED: &str = "failed to put back an item that was removed from its 
 /// keeps its place and is delivered again. So it is when the process dies, once its session has ended. An item may be delivered more than
 /// once, therefore, and the work on it must allow that.
 ///
+/// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
+/// left the queue, and is lost if it is dropped.
+///
 /// # Lost claims
 ///
 /// Once the claim on the item is lost, because its session ended or an operator deleted it,
 /// acknowledging, moving or dropping this delivery affects neither the item nor the claim of the
 /// next consumer. Curator's consumers have no such fence: a stale one can delete both.
 ///
-/// Stop the consumers before deleting a queue's path and not its lock path. New items then reuse
+/// If a queue's path is deleted while its lock path stays and consumers run, new items reuse
 /// the names of old ones, and Curator's layout allows no atomic check for that: an ack reads the
 /// item first, but deletes a new item that replaces it between that read and the delete.
-#[must_use = "an item that is dropped is delivered again"]
+#[must_use = "a dropped item is delivered again, or lost if it was consumed at most once"]
 pub struct Delivery {
     pub(super) claim: Arc<Claim>,
     pub(super) number: usize,

@@ -259,8 +259,10 @@ impl SimpleDistributedQueue {
         loop {
             // Created before the check, so that it misses no later cancellation.
             let abandoned = self.removals.added.notified();
-            if let Some(data) = self.take_cancelled().await? {
-                return Ok(Some(data));
+            let cancelled = patience.limit(Connection::new(&items.client), self.take_cancelled());
+            match cancelled.await.transpose()? {
+                Some(None) => {}
+                taken => return Ok(taken.flatten()),
             }
             let first = self.known().pop_first();
             let Some(place) = first else {
