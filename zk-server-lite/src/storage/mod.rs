@@ -4,7 +4,7 @@
 //! directory and passes its content to a [`Restore`]. [`TxnLog`] stores transactions, and [`SnapshotWriter`] writes a
 //! snapshot. All access goes through [`Disk`], so that tests can use a simulated disk that loses what was not forced.
 //!
-//! A start consists of these steps: [`DataDir::open`], [`SessionSecret::open`], [`recover()`], a first snapshot if
+//! A start consists of these steps: [`DataDir::open`], [`open_session_secret`], [`recover()`], a first snapshot if
 //! [`Recovered::history`] says that the directory is new (Apache ZooKeeper refuses a log without one), and [`TxnLog::open`].
 //!
 //! The rules of the formats are in `docs/reference/disk-formats.md`. Comments cite its sections.
