@@ -1,13 +1,12 @@
 //! Lock holders during partitions and elections, on any kind of ensemble.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use testkit::apache::Distribution;
 use testkit::wait::{PATIENCE, eventually, soon};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::Client;
-use zk_recipes::{Error, InterProcessMutex};
+use zk_recipes::{Error, GuardWatcher, InterProcessMutex};
 
 use crate::mixed::{Kind, Mixed};
 
@@ -17,17 +16,13 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
     client.expect("a session")
 }
 
-/// Acquires a lock and works under it forever. The work holds a clone of the returned `Arc`.
-async fn hold(client: &Client, path: &str) -> (Arc<()>, JoinHandle<Result<(), Error>>) {
+/// Acquires a lock and works under it forever.
+async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
     let mutex = InterProcessMutex::new(client, path).expect("a valid path");
     let guard = soon(mutex.acquire()).await.expect("the lock");
-    let running = Arc::new(());
-    let token = Arc::clone(&running);
-    let work = async move {
-        let _token = token;
-        std::future::pending().await
-    };
-    (running, tokio::spawn(async move { guard.run(work).await }))
+    let watcher = guard.watcher();
+    let work = async move { guard.run(std::future::pending()).await };
+    (watcher, tokio::spawn(work))
 }
 
 /// Silently partitions a follower, the observer and the leader in turn, each with lock holders
@@ -59,13 +54,15 @@ pub async fn isolated_holders_stop_in_time(
         for ticks in [2, 3, 5] {
             let path = format!("/{role}-{ticks}");
             let holder = connect(ensemble.addr(isolated), tick * ticks).await;
-            let (running, _work) = hold(&holder, &path).await;
+            let (watcher, work) = hold(&holder, &path).await;
             holders.push(holder);
             let next = connect(ensemble.addr((leader + 2) % 3), tick * 20).await;
             contenders.spawn(async move {
                 let mutex = InterProcessMutex::new(&next, &path).expect("a valid path");
                 let _guard = mutex.acquire().await.expect("the lock");
-                assert_eq!(Arc::strong_count(&running), 1, "{path} has two holders");
+                // `run` checks this before each poll, so it holds even if the task is yet to wake.
+                assert!(watcher.safe_for().is_zero(), "{path} has two holders");
+                assert!(work.await.expect("the task does not panic").is_err());
             });
         }
         outlive_first_deadline(&holders[1]).await;
@@ -86,7 +83,7 @@ pub async fn work_survives_restarts_but_not_a_lost_quorum(
 ) {
     let mut ensemble = Mixed::start(apache, &[kind; 3], 0).await;
     let client = connect(ensemble.addrs(), Duration::from_secs(20)).await;
-    let (_running, work) = hold(&client, "/lock").await;
+    let (_, work) = hold(&client, "/lock").await;
     outlive_first_deadline(&client).await;
     for member in 0..3 {
         ensemble.kill(member).await;
