@@ -389,7 +389,7 @@ impl Guard {
     /// spawned is not stopped at all, neither tasks nor `spawn_blocking`: abort it from a value that is dropped with the work
     /// (a `JoinSet`, say), or have it ask [`safe_for`](Self::safe_for) of a [`watcher`](Self::watcher) before each step.
     ///
-    /// The deadline holds through any partition, under [some assumptions](Client::safe_for#assumptions).
+    /// The deadline holds through any partition, under [some assumptions](Client::safe_for).
     /// What must never happen twice also needs the [token](Self::fencing_token).
     ///
     /// ```
