@@ -203,7 +203,7 @@ fn leave_tail(scene: &mut Scene, has_snapshot: bool, others_write: bool) -> Resu
         // They forget what they were asked.
         (0..MEMBERS).for_each(|at| scene.world.crash(at, Crash::KeepAll));
         scene.start_all_but(Some(leader));
-        scene.let_write(false);
+        scene.pause_clients();
     }
     scene.pass(TERM)?;
     Ok(leader)

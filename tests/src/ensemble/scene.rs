@@ -27,6 +27,7 @@ pub(super) fn no_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T,
 pub(super) struct Scene {
     pub(super) world: World,
     clients: Vec<Client>,
+    clients_paused: bool,
     book: Book,
     checks: Checks,
     leader: Option<usize>,
@@ -40,6 +41,7 @@ impl Scene {
         Self {
             world: World::new(rng.u64(..), voters, observers),
             clients: (0..3).map(|name| Client::new(name, rng.u64(..))).collect(),
+            clients_paused: false,
             book: Book::default(),
             checks: Checks::default(),
             leader: None,
@@ -70,6 +72,9 @@ impl Scene {
                 self.leaders += 1;
                 self.leader = leader;
             }
+            if self.clients_paused {
+                continue;
+            }
             for client in &mut self.clients {
                 client.step(&mut self.world, &mut self.book)?;
                 client.judge(self.checks.history())?;
@@ -78,8 +83,15 @@ impl Scene {
         Ok(())
     }
 
+    /// Stops the clients until the next [`let_write`](Self::let_write). They do not even reconnect,
+    /// which would log a transaction.
+    pub(super) fn pause_clients(&mut self) {
+        self.clients_paused = true;
+    }
+
     /// Whether the clients ask for more.
     pub(super) fn let_write(&mut self, is_busy: bool) {
+        self.clients_paused = false;
         for client in &mut self.clients {
             client.is_busy = is_busy;
         }
