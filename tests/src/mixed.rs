@@ -85,7 +85,10 @@ impl Mixed {
     /// Silently partitions one member from the others, or with `None` heals the partition.
     pub fn isolate(&self, member: Option<usize>) {
         for (ends, proxy) in &self.proxies {
-            proxy.silence(member.is_some_and(|member| ends.contains(&member)));
+            let is_cut = member.is_some_and(|member| ends.contains(&member));
+            proxy.silence(is_cut);
+            // New connections fail, as in a real partition.
+            proxy.refuse(is_cut);
         }
     }
 

@@ -35,7 +35,8 @@ pub async fn isolated_holders_stop_in_time(
     kind: Kind,
     tick_ms: u32,
 ) {
-    let (init, sync) = (20_000 / tick_ms, 4_000 / tick_ms);
+    // Apache takes `syncLimit` plus `initLimit` to replace a leader that is isolated this way.
+    let (init, sync) = (8_000 / tick_ms, 4_000 / tick_ms);
     let settings = format!("tickTime={tick_ms}\ninitLimit={init}\nsyncLimit={sync}\n");
     let mut ensemble = Mixed::prepare(&settings, apache, 3, 1);
     ensemble.route_through_proxies().await;
@@ -67,8 +68,10 @@ pub async fn isolated_holders_stop_in_time(
         }
         outlive_first_deadline(&holders[1]).await;
         println!("isolating the {role} at tickTime={tick_ms}");
+        let isolated_at = Instant::now();
         ensemble.isolate(Some(isolated));
         soon(contenders.join_all()).await;
+        println!("all locks moved after {:?}", isolated_at.elapsed());
         ensemble.isolate(None);
     }
 }
