@@ -35,6 +35,8 @@ async fn fs_r16_what_happens_in_a_gap_is_told_and_nothing_else() {
         for name in ["gone", "made-again", "same", "written"] {
             make(name).await;
         }
+        // In an ensemble, the cache's server may lag behind the writer's.
+        client.sync(top).await.unwrap();
         let cache = CuratorCache::start(&client, top).unwrap();
         let mut reader = Reader::new(cache.changes());
         reader.until_live().await;
