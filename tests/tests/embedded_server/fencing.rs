@@ -24,6 +24,14 @@ async fn reconnected_client_sees_its_write_in_flight() {
     }
 }
 
+#[tokio::test]
+async fn write_pipelined_on_an_abandoned_handshake_does_not_commit() {
+    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    for to in 0..3 {
+        fencing::delayed_handshake_with_a_pipelined_write(&ensemble, to).await;
+    }
+}
+
 /// The member misses the move, and has the requests buffered when it rejoins.
 #[tokio::test]
 async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() {

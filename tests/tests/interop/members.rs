@@ -436,6 +436,9 @@ async fn old_connections_are_fenced_under_an_apache_leader() {
     for to in 0..2 {
         fencing::reconnect_with_a_write_in_flight(&ensemble, to).await;
     }
+    for to in 0..3 {
+        fencing::delayed_handshake_with_a_pipelined_write(&ensemble, to).await;
+    }
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
 
@@ -444,6 +447,7 @@ async fn old_connections_are_fenced_under_an_apache_leader() {
 async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
     let apache = Distribution::chosen().unwrap();
     let mut ensemble = Mixed::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
+    fencing::delayed_handshake_with_a_pipelined_write(&ensemble, 1).await;
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
 

@@ -77,6 +77,9 @@ impl EndReason {
             Self::Engine(CloseReason::OwnershipUnknown) => {
                 "its session may have moved while this member had no leader; the client must reconnect"
             }
+            Self::Engine(CloseReason::StaleHandshake) => {
+                "it pipelined requests on a handshake that may predate its session's last reconnect"
+            }
             Self::Frame(_) => {
                 "it announced a frame that is larger than jute.maxbuffer: its client writes too much at once, or does not \
                  speak ZooKeeper's plain protocol"

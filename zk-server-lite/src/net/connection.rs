@@ -206,6 +206,10 @@ impl Connection {
         let decoder = FrameDecoder::new(shared.config.jute_max_buffer);
         let sound = cut_frames(decoder, &mut bytes, &mut tools.scratch.frames);
         let whole = !tools.scratch.frames.is_empty();
+        let has_more = tools.scratch.frames.len() > 1 || whole && !bytes.is_empty();
+        if self.stage == Stage::Beginning && has_more {
+            shared.lock()?.engine.mark_pipelined(self.link.id);
+        }
         if let Err(error) = sound {
             self.received().broken = Some(error);
         } else if !bytes.is_empty() {

@@ -64,6 +64,10 @@ impl Limits {
         if queue.is_empty() {
             return None;
         }
+        // Whether these requests may be served is decided when the handshake completes.
+        if state.is_pipelined && state.is_reattaching() {
+            return Some(Pause::Answers);
+        }
         if self.loaded {
             return Some(Pause::Load);
         }

@@ -24,6 +24,14 @@ impl Engine {
         is_taken
     }
 
+    /// Reports that more bytes arrived together with a connection's handshake. The driver calls
+    /// this first, because the handshake can complete before those bytes make a whole frame.
+    pub fn mark_pipelined(&mut self, conn: ConnId) {
+        if let Some(state) = self.replica.conns.get_mut(&conn) {
+            state.is_pipelined = true;
+        }
+    }
+
     fn take_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
         let limits = self.limits();
         let replica = &mut self.replica;
@@ -33,6 +41,7 @@ impl Engine {
         if state.close.is_some() || state.ending {
             return true;
         }
+        state.is_pipelined |= state.is_reattaching();
         if let Some(pause) = limits.pause(state) {
             replica.note_pause(conn, Some(pause));
             return false;

@@ -164,7 +164,7 @@ impl Client {
         }
         let Some(conn) = self.conn else {
             if now >= self.waits {
-                self.connect(world);
+                self.connect(world, book);
             }
             return Ok(());
         };
@@ -218,7 +218,7 @@ impl Client {
         !sent.any(|sent| sent.asked == Asked::Close)
     }
 
-    fn connect(&mut self, world: &mut World) {
+    fn connect(&mut self, world: &mut World, book: &mut Book) {
         self.is_away = false;
         self.at = self.rng.usize(0..world.members());
         let conn = world.attach(self.at);
@@ -242,7 +242,18 @@ impl Client {
         });
         let mut out = BytesMut::new();
         request.encode(&mut out);
-        world.send_frame(conn, out.freeze());
+        if self.session == SessionId(0) || self.rng.u8(0..8) > 0 {
+            return world.send_frame(conn, out.freeze());
+        }
+        // Like the Java client on Netty, pipeline a write. Both arrive after the next attempt.
+        let delay = self.late_delay();
+        world.send_frame_late(conn, out.freeze(), delay);
+        self.send_late_write(world, conn, delay, book);
+        self.lose(world, Duration::ZERO);
+    }
+
+    fn late_delay(&mut self) -> Duration {
+        MAX_DELAY.mul_f32(self.rng.f32().powi(3)) + Duration::from_millis(1)
     }
 
     /// Its connection is gone, and it connects again after that time.
@@ -286,7 +297,8 @@ impl Client {
                 self.forget_session();
             }
             7 | 8 => {
-                self.send_late_write(world, conn, book);
+                let delay = self.late_delay();
+                self.send_late_write(world, conn, delay, book);
                 self.lose(world, Duration::ZERO);
             }
             // Perhaps for so long that the session expires.
@@ -300,7 +312,7 @@ impl Client {
     }
 
     /// Sends a write that is still in the network when the client reconnects.
-    fn send_late_write(&mut self, world: &mut World, conn: Conn, book: &mut Book) {
+    fn send_late_write(&mut self, world: &mut World, conn: Conn, delay: Duration, book: &mut Book) {
         let asked = Asked::Write(Write::Set {
             path: REGISTER.to_owned(),
             data: wishes::data(&mut book.written),
@@ -308,7 +320,6 @@ impl Client {
         });
         self.xid += 1;
         let (xid, since) = (Xid(self.xid), world.now());
-        let delay = MAX_DELAY.mul_f32(self.rng.f32().powi(3)) + Duration::from_millis(1);
         let (name, at) = (self.name, self.at);
         world.record.note(since, || {
             let request = words::asked(&asked);

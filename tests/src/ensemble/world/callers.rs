@@ -72,7 +72,7 @@ impl World {
         self.send_frame_late(conn, frame, Duration::from_micros(100));
     }
 
-    /// Sends a frame that the network delays. No other frame may follow it.
+    /// Sends a frame that the network delays. Later frames must not have a shorter delay.
     pub fn send_frame_late(&mut self, conn: Conn, frame: Bytes, delay: Duration) {
         self.schedule(delay, Event::Frame(conn, frame));
     }

@@ -116,8 +116,6 @@ pub(crate) struct Membership {
     serves: bool,
     /// This member leads, and the configuration leaves clients to the others.
     leads_only: bool,
-    /// The epoch of this member's latest role, if its leader was ours and so logged session moves.
-    epoch_with_logged_moves: Option<u32>,
     /// Since when there is no leader.
     looks_since: Time,
     /// What the member has decided and is not done yet.
@@ -184,7 +182,6 @@ impl Engine {
                 zab,
                 serves: false,
                 leads_only: false,
-                epoch_with_logged_moves: None,
                 looks_since: now,
                 coming: VecDeque::new(),
                 orders: Vec::new(),
@@ -513,6 +510,7 @@ impl Engine {
         self.replica.sessions = database.sessions;
         // The new state does not show which sessions have moved.
         self.replica.leaving.clear();
+        self.replica.moves.clear();
     }
 
     fn take_role(&mut self, role: Role, now: Time) {

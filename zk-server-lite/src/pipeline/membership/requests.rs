@@ -16,7 +16,7 @@ use super::{Barrier, Membership, since_start};
 use crate::pipeline::flow::promise_to_write;
 use crate::pipeline::preparation::outstanding::Reply;
 use crate::pipeline::preparation::{Client, Moment};
-use crate::pipeline::replica::conn::{Answer, Asked, Item, What};
+use crate::pipeline::replica::conn::{Answer, Asked, CloseReason, Item, What};
 use crate::pipeline::{ConnId, Engine};
 use crate::time::Time;
 
@@ -67,14 +67,25 @@ impl Engine {
         else {
             return;
         };
-        // The leader need not be able to answer what nobody can read.
-        if !is_readable(header.op, body) {
+        let rejection = if state.may_be_stale && header.op != OpCode::SYNC {
+            // The reply's zxid lets a live client pass the check on its next connection.
+            Some((
+                ErrorCode::CONNECTION_LOSS,
+                Some(CloseReason::StaleHandshake),
+            ))
+        } else if !is_readable(header.op, body) {
+            // The leader might not reply to a malformed request.
+            Some((ErrorCode::MARSHALLING_ERROR, None))
+        } else {
+            None
+        };
+        if let Some((err, close)) = rejection {
             let answer = Answer {
                 xid: header.xid,
                 zxid: None,
-                err: ErrorCode::MARSHALLING_ERROR,
+                err,
                 body: &[],
-                close: None,
+                close,
             };
             self.replica.answer_in_turn(conn, answer);
             return;
@@ -283,7 +294,7 @@ impl Engine {
         let is_handshake =
             |asked: &Asked| matches!(asked.what, What::SessionSync(its) if its == number);
         if state.queue.take_asked(is_handshake).is_some() {
-            return self.finish_handshake(conn, now);
+            return self.finish_handshake(conn);
         }
         let is_it = |asked: &Asked| matches!(asked.what, What::Sync(its, _) if its == number);
         let Some(Asked {

@@ -1,7 +1,6 @@
 //! Sessions that reconnect: revalidation with the leader, and fencing of older connections.
 //!
-//! Once a session has attached to a connection, no request from an older one may commit. The
-//! order of connections is the order in which the leader receives their handshakes.
+//! Once a session has attached to a connection, no request from an older one may commit.
 //!
 //! * **On one member**, the handshake closes the older connection.
 //! * **Within an epoch**, the leader rejects requests from any member but the session's owner, as
@@ -11,6 +10,9 @@
 //!   election. To keep them, our leader logs each move as a no-op transaction. A member applies it
 //!   before it serves again, and closes its connection for that session. Where the log may lack a
 //!   move, the member closes them all.
+//! * **A delayed handshake** takes the session back from a newer connection. A write that the
+//!   client sends after the connect response is current all the same. A pipelined one may not be,
+//!   so it is rejected unless the handshake is known to be the newest (see `replica::moves`).
 
 use zk_proto::quorum::TouchedSession;
 use zk_proto::session::ConnectRequest;
@@ -20,8 +22,8 @@ use zk_zab::Link;
 use super::{Barrier, since_start};
 use crate::pipeline::admin::after;
 use crate::pipeline::preparation::Moment;
-use crate::pipeline::replica::SESSION_MOVE_CXID;
 use crate::pipeline::replica::conn::{Asked, CloseReason, Conn, Item, What};
+use crate::pipeline::replica::moves::SESSION_MOVE_CXID;
 use crate::pipeline::{ConnId, Engine};
 use crate::session::password;
 use crate::session::tracker::Touch;
@@ -56,6 +58,7 @@ impl Engine {
             return;
         };
         state.set_session(session);
+        state.last_zxid_seen = request.last_zxid_seen;
         let asked = Asked {
             what: What::Session,
             xid: Xid(0),
@@ -76,7 +79,7 @@ impl Engine {
         // The new leader must be ours too. Apache's does not renew a session on a forwarded write,
         // so the write would not prove to a lock holder that its earlier pings were counted.
         let current = membership.zab.leader_is_ours(epoch).then_some(epoch);
-        let previous = std::mem::replace(&mut membership.epoch_with_logged_moves, current);
+        let previous = std::mem::replace(&mut self.replica.moves.logged_epoch, current);
         if current.is_some() && previous.is_some_and(|previous| previous + 1 == epoch) {
             return;
         }
@@ -137,7 +140,7 @@ impl Engine {
         }
     }
 
-    /// Makes `to` the session's owner, and waits for everything proposed so far to commit.
+    /// Makes `to` the session's owner, logs the move, and waits for it to commit.
     fn begin_move(&mut self, session: SessionId, to: Link, at: Moment) {
         let (Some(preparation), Some(membership)) = (&mut self.preparation, &mut self.membership)
         else {
@@ -147,10 +150,9 @@ impl Engine {
         if membership.zab.next_zxid().is_none() {
             return;
         }
-        if membership.owners.insert(session, to) != Some(to) {
-            preparation.refuse(session, SESSION_MOVE_CXID, ErrorCode::SESSION_MOVED, at);
-            self.propose_prepared();
-        }
+        membership.owners.insert(session, to);
+        preparation.refuse(session, SESSION_MOVE_CXID, ErrorCode::SESSION_MOVED, at);
+        self.propose_prepared();
         self.leader_sync(Barrier::Move(to, session), at.now);
     }
 
@@ -163,7 +165,8 @@ impl Engine {
             return;
         };
         let mut waiting = membership.attaching.remove(&session).unwrap_or_default();
-        for _ in waiting.extract_if(.., |from| *from == to) {
+        let covered = waiting.iter().take_while(|from| **from == to).count();
+        for _ in waiting.drain(..covered) {
             membership.zab.answer_revalidation(to, session, true);
         }
         if let Some(&next) = waiting.first() {
@@ -227,8 +230,8 @@ impl Engine {
             return;
         }
         self.replica.owners.insert(session, conn);
-        if membership.epoch_with_logged_moves.is_some() {
-            return self.finish_handshake(conn, now);
+        if self.replica.moves.logged_epoch.is_some() {
+            return self.finish_handshake(conn);
         }
         // Apache's leader replies at once, while the old connection's writes may be in flight.
         asked.what = What::SessionSync(membership.requests.next_sync());
@@ -238,19 +241,18 @@ impl Engine {
     }
 
     /// Sends the connect response, now that the session's earlier requests have been applied.
-    pub(super) fn finish_handshake(&mut self, conn: ConnId, now: Time) {
-        let session = self
-            .replica
-            .conns
-            .get(&conn)
-            .and_then(|state| state.session());
+    pub(super) fn finish_handshake(&mut self, conn: ConnId) {
+        let Some(state) = self.replica.conns.get_mut(&conn) else {
+            return;
+        };
         // One of them may have been closeSession.
-        if !session.is_some_and(|session| self.replica.sessions.contains_key(&session)) {
+        let session = state.session();
+        let Some(session) = session.filter(|id| self.replica.sessions.contains_key(id)) else {
             return self.reject_handshake(conn);
-        }
-        self.replica.connect_response(conn, session);
-        self.replica.serve_what_waited(conn);
-        self.send_asked(conn, now);
+        };
+        state.may_be_stale =
+            state.is_pipelined && state.last_zxid_seen < self.replica.moves.previous(session);
+        self.replica.connect_response(conn, Some(session));
         self.replica.mark_dirty(conn);
     }
 

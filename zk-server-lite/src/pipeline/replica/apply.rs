@@ -8,8 +8,9 @@ use zk_proto::jute::{Decode, Reader};
 use zk_proto::txn::{Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{ErrorCode, OpCode, Stat, Zxid};
 
+use super::Replica;
 use super::conn::{CloseReason, Item, What};
-use super::{Replica, SESSION_MOVE_CXID};
+use super::moves::SESSION_MOVE_CXID;
 use crate::pipeline::ConnId;
 use crate::pipeline::preparation::Prepared;
 use crate::pipeline::preparation::outstanding::{Operation, Outstanding, Pending, Reply};
@@ -119,8 +120,15 @@ impl Replica {
         }
         // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
         self.tree.applied(zxid);
-        if has_moved && header.cxid == SESSION_MOVE_CXID {
+        let is_move = has_moved && header.cxid == SESSION_MOVE_CXID;
+        if is_move {
             self.fence(header.client_id);
+        }
+        let may_hide_move = matches!(pending.reply, Reply::Member)
+            && self.moves.logged_epoch != Some(zxid.epoch())
+            && header.op != OpCode::CREATE_SESSION;
+        if (is_move || may_hide_move) && self.sessions.contains_key(&header.client_id) {
+            self.moves.record(header.client_id, zxid);
         }
         let reply = match reply {
             // As in Apache ZooKeeper: its client is at another member, and is told by the end of this connection.
@@ -135,6 +143,7 @@ impl Replica {
         if header.op == OpCode::CLOSE_SESSION {
             self.sessions.remove(&header.client_id);
             self.leaving.remove(&header.client_id);
+            self.moves.remove(header.client_id);
         }
         if let Reply::Request { conn, op } = reply {
             self.answer(conn, pending, prepared, op, &stats);

@@ -46,6 +46,8 @@ pub enum CloseReason {
     Replaced,
     /// Its session may have moved to another member while this one had no leader.
     OwnershipUnknown,
+    /// It pipelined requests on a handshake that may be older than its session's last reconnect.
+    StaleHandshake,
 }
 
 /// A request that is not answered yet, in the order of arrival.
@@ -279,6 +281,12 @@ pub(crate) struct Conn {
     /// The negotiated timeout in milliseconds; meaningful with a session.
     pub(crate) timeout_ms: i32,
     pub(crate) handshaken: bool,
+    /// The handshake's `lastZxidSeen`.
+    pub(crate) last_zxid_seen: Zxid,
+    /// Whether the client sent more without waiting for the connect response.
+    pub(crate) is_pipelined: bool,
+    /// Whether its writes may predate another connection of its session, and must be rejected.
+    pub(crate) may_be_stale: bool,
     /// Whether the connect request had the read-only byte, so that the response has it too.
     pub(crate) wants_read_only: bool,
     /// The identities of the client: its address, and those that it added. Connections from the same address share the list.
@@ -314,6 +322,9 @@ impl Conn {
             session: SessionId(0),
             timeout_ms: 0,
             handshaken: false,
+            last_zxid_seen: Zxid(0),
+            is_pipelined: false,
+            may_be_stale: false,
             wants_read_only: false,
             ids,
             queue: Queue::default(),
@@ -339,6 +350,12 @@ impl Conn {
 
     pub(crate) fn session(&self) -> Option<SessionId> {
         (self.session != SessionId(0)).then_some(self.session)
+    }
+
+    /// Returns whether a handshake for an existing session waits for the leader.
+    pub(crate) fn is_reattaching(&self) -> bool {
+        let asked = self.queue.asked().map(|asked| &asked.what);
+        matches!(asked, Some(What::Session | What::SessionSync(_)))
     }
 
     pub(crate) fn set_session(&mut self, session: SessionId) {

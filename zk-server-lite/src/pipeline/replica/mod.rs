@@ -7,6 +7,7 @@ mod answer;
 mod apply;
 pub(crate) mod conn;
 mod events;
+pub(crate) mod moves;
 mod read;
 pub(crate) mod reply;
 mod watch_ops;
@@ -16,7 +17,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zk_proto::{SessionId, Stat, Xid, Zxid};
+use zk_proto::{SessionId, Stat, Zxid};
 
 use super::admin::Counters;
 use super::flow::Pause;
@@ -27,13 +28,10 @@ use crate::tree::watches::{Receiver, Watches};
 use crate::tree::{Change, DataTree};
 use conn::{Addresses, CloseReason, Conn};
 use events::Notifications;
+use moves::Moves;
 
 /// Bytes of replies that a connection may have coming before its next request is taken.
 const WINDOW: usize = 4 << 20;
-
-/// The cxid of the `SessionMoved` error transaction by which our leader logs that a session has
-/// attached to another member. No request has this xid.
-pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 
 /// See the [module page](self).
 #[derive(Debug)]
@@ -54,6 +52,7 @@ pub(crate) struct Replica {
     pub(crate) left: BTreeMap<SessionId, Zxid>,
     /// Sessions of an ensemble whose clients have asked for their end and are gone. Nobody but this member asks for it again.
     pub(crate) leaving: BTreeSet<SessionId>,
+    pub(crate) moves: Moves,
     /// Connections that wait for a write which their session made on an earlier connection, by the zxid of the write.
     pub(crate) resumed: BTreeMap<Zxid, ConnId>,
     /// Connections with a waiting request that can be answered now.
@@ -97,6 +96,7 @@ impl Replica {
             owners: BTreeMap::new(),
             left: BTreeMap::new(),
             leaving: BTreeSet::new(),
+            moves: Moves::default(),
             resumed: BTreeMap::new(),
             ready: VecDeque::new(),
             registering: VecDeque::new(),
