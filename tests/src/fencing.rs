@@ -3,13 +3,13 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use testkit::raw::{self, RawConnection};
 use testkit::wait::{PATIENCE, blocking, eventually};
-use zk_proto::session::{ConnectRequest, ConnectResponse, SetDataRequest};
+use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, SetDataRequest};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-use crate::mixed::Mixed;
+use crate::mixed::{Kind, Mixed};
 
 const TIMEOUT_MS: i32 = 20_000;
 
@@ -99,6 +99,45 @@ pub async fn reconnect_with_a_write_in_flight(ensemble: &Mixed, to: usize) {
     }
 }
 
+/// Opens a session and creates `path`. Returns the session and the zxid that its client has seen.
+async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zxid) {
+    let path = path.to_owned();
+    blocking(move || {
+        let (mut old, session) = RawConnection::session(addr, TIMEOUT_MS).expect("a session");
+        let reply = old.call(OpCode::CREATE, &raw::create(&path, b"", 0));
+        (session, reply.expect("a reply").header.zxid)
+    })
+    .await
+}
+
+/// Encodes a handshake, followed by a write with xid 1.
+fn pipelined(session: &ConnectResponse, seen: Zxid, path: &str, data: &[u8]) -> BytesMut {
+    let mut bytes = raw::frame(&ConnectRequest {
+        last_zxid_seen: seen,
+        timeout: TIMEOUT_MS,
+        session_id: session.session_id,
+        passwd: session.passwd.clone(),
+        ..ConnectRequest::default()
+    });
+    let write = raw::request(Xid(1), OpCode::SET_DATA, &set_data(path, data));
+    bytes.unsplit(write);
+    bytes
+}
+
+fn open_and_send(addr: SocketAddr, bytes: &[u8]) -> RawConnection {
+    let mut connection = RawConnection::open(addr).expect("a connection");
+    connection.send_bytes(bytes).expect("an open connection");
+    connection
+}
+
+/// Waits for the connect response, sends the rest of the write, and returns its reply.
+fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
+    let attached = connection.attached().expect("a connect response");
+    assert!(attached.is_some(), "the session is alive");
+    connection.send_bytes(rest).expect("an open connection");
+    connection.reply_to(Xid(1)).expect("a reply").header
+}
+
 /// A handshake with a pipelined write reaches member 0 after the client has abandoned it, attached
 /// to member `to`, and written there.
 ///
@@ -107,47 +146,84 @@ pub async fn reconnect_with_a_write_in_flight(ensemble: &Mixed, to: usize) {
 pub async fn delayed_handshake_with_a_pipelined_write(ensemble: &Mixed, to: usize) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
     // The end of the large write arrives only after the connect response.
-    for (size, tail) in [(3, 0), (500_000, 1000)] {
+    for (size, late) in [(3, 0), (500_000, 1000)] {
         let path = format!("/pipelined-{to}-{size}");
-        let create = path.clone();
-        let (session, seen) = blocking(move || {
-            let (mut old, session) = RawConnection::session(first, TIMEOUT_MS).expect("a session");
-            let reply = old.call(OpCode::CREATE, &raw::create(&create, b"", 0));
-            (session, reply.expect("a reply").header.zxid)
-        })
-        .await;
+        let (session, seen) = session_with_node(first, &path).await;
         let mut new = attach(second, &session).await;
         blocking(move || {
-            let pipeline = |last_zxid_seen: Zxid, data: &[u8]| {
-                let mut bytes = raw::frame(&ConnectRequest {
-                    last_zxid_seen,
-                    timeout: TIMEOUT_MS,
-                    session_id: session.session_id,
-                    passwd: session.passwd.clone(),
-                    ..ConnectRequest::default()
-                });
-                let write = set_data(&path, data);
-                bytes.unsplit(raw::request(Xid(1), OpCode::SET_DATA, &write));
-                let (head, tail) = bytes.split_at(bytes.len() - tail);
-                let mut connection = RawConnection::open(first).expect("a connection");
-                connection.send_bytes(head).expect("an open connection");
-                let attached = connection.attached().expect("a connect response");
-                assert!(attached.is_some(), "the session is alive");
-                connection.send_bytes(tail).expect("an open connection");
-                let reply = connection.reply_to(Xid(1)).expect("a reply");
-                (connection, reply.header)
+            let reconnect = |seen, byte| {
+                let bytes = pipelined(&session, seen, &path, &vec![byte; size]);
+                let (head, rest) = bytes.split_at(bytes.len() - late);
+                let mut connection = open_and_send(first, head);
+                (finish_write(&mut connection, rest), connection)
             };
             assert_eq!(new.set(&path, b"new"), ErrorCode::OK);
 
-            let (mut stale, rejected) = pipeline(seen, &vec![b'o'; size]);
+            let (rejected, mut stale) = reconnect(seen, b'o');
             assert_eq!(rejected.err, ErrorCode::CONNECTION_LOSS);
             stale.expect_closed();
             let (mut reader, _) = RawConnection::session(first, TIMEOUT_MS).expect("a session");
             assert_eq!(reader.get(&path).as_deref(), Some(&b"new"[..]));
-
-            let (_, retried) = pipeline(rejected.zxid, &vec![b'r'; size]);
-            assert_eq!(retried.err, ErrorCode::OK);
+            assert_eq!(reconnect(rejected.zxid, b'r').0.err, ErrorCode::OK);
         })
         .await;
     }
+}
+
+/// A delayed handshake reaches a member that has the session's move only as part of a snapshot.
+///
+/// # Panics
+/// If its pipelined write commits.
+pub async fn delayed_handshake_after_a_snapshot(ensemble: &mut Mixed) {
+    let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
+    let (session, seen) = session_with_node(first, "/snap").await;
+    ensemble.kill(0).await;
+    ensemble.wipe(0);
+    let mut new = attach(second, &session).await;
+    // The leader sends a snapshot when that is smaller than the log that a learner lacks.
+    blocking(move || {
+        (0..700).for_each(|_| assert_eq!(new.set("/snap", &[7; 16_000]), ErrorCode::OK));
+    })
+    .await;
+    ensemble.run(0, Kind::Ours).await;
+    let leader = addr(ensemble, ensemble.until_all_serve().await);
+    let metrics = blocking(move || raw::four_letter(leader, "mntr").expect("a reply")).await;
+    assert!(!metrics.contains("zk_snap_count\t0\n"), "{metrics}");
+    let bytes = pipelined(&session, seen, "/snap", b"old");
+    let reply = blocking(move || finish_write(&mut open_and_send(first, &bytes), &[])).await;
+    assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
+}
+
+/// The current handshake and then an abandoned one wait at member 0 for the paused leader. The
+/// start of the abandoned one's write arrives separately.
+///
+/// # Panics
+/// If that write commits.
+pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &Mixed) {
+    let first = addr(ensemble, 0);
+    let (session, seen) = session_with_node(first, "/overtaken").await;
+    let bytes = pipelined(&session, seen, "/overtaken", b"old");
+    let length = u32::from_be_bytes(*bytes.first_chunk().expect("a frame"));
+    let (handshake, write) = bytes.split_at(4 + length as usize);
+    let revalidations = async |count: u32| {
+        let line = format!("zk_connection_revalidate_count\t{count}\n");
+        eventually("the member reads the handshake", PATIENCE, async || {
+            let reply = blocking(move || raw::four_letter(first, "mntr")).await;
+            reply.ok()?.contains(&line).then_some(())
+        })
+        .await;
+    };
+
+    ensemble.freeze(2, true);
+    let _current = open_and_send(first, handshake);
+    revalidations(1).await;
+    let mut stale = open_and_send(first, handshake);
+    revalidations(2).await;
+    stale.send_bytes(&write[..8]).expect("an open connection");
+    // The member's single poller reads those bytes before it replies here.
+    revalidations(2).await;
+    ensemble.freeze(2, false);
+    let rest = write[8..].to_vec();
+    let reply = blocking(move || finish_write(&mut stale, &rest)).await;
+    assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
 }

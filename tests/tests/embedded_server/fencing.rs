@@ -32,6 +32,18 @@ async fn write_pipelined_on_an_abandoned_handshake_does_not_commit() {
     }
 }
 
+#[tokio::test]
+async fn pipelined_write_is_rejected_by_a_member_that_did_not_apply_the_move() {
+    let mut ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    fencing::delayed_handshake_after_a_snapshot(&mut ensemble).await;
+}
+
+#[tokio::test]
+async fn pipelined_write_is_rejected_when_handshakes_share_one_move() {
+    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
+}
+
 /// The member misses the move, and has the requests buffered when it rejoins.
 #[tokio::test]
 async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() {

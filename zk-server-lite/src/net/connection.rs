@@ -206,8 +206,12 @@ impl Connection {
         let decoder = FrameDecoder::new(shared.config.jute_max_buffer);
         let sound = cut_frames(decoder, &mut bytes, &mut tools.scratch.frames);
         let whole = !tools.scratch.frames.is_empty();
-        let has_more = tools.scratch.frames.len() > 1 || whole && !bytes.is_empty();
-        if self.stage == Stage::Beginning && has_more {
+        // The handshake could complete before the engine is passed the frame that follows it.
+        let may_be_pipelined = match self.stage {
+            Stage::Beginning => whole && (tools.scratch.frames.len() > 1 || !bytes.is_empty()),
+            _ => !whole,
+        };
+        if may_be_pipelined {
             shared.lock()?.engine.mark_pipelined(self.link.id);
         }
         if let Err(error) = sound {

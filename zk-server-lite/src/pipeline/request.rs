@@ -24,11 +24,11 @@ impl Engine {
         is_taken
     }
 
-    /// Reports that more bytes arrived together with a connection's handshake. The driver calls
-    /// this first, because the handshake can complete before those bytes make a whole frame.
+    /// Reports bytes after a connection's handshake that the driver has not passed as a frame yet.
+    /// Has no effect once the handshake has completed.
     pub fn mark_pipelined(&mut self, conn: ConnId) {
         if let Some(state) = self.replica.conns.get_mut(&conn) {
-            state.is_pipelined = true;
+            state.is_pipelined |= !state.handshaken || state.is_reattaching();
         }
     }
 

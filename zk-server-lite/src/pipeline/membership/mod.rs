@@ -207,6 +207,7 @@ impl Engine {
             config,
         };
         engine.replica.counters.digest_mismatches = has_mismatch.into();
+        engine.replica.moves.reset(engine.safe);
         engine.listen_to_member();
         engine
     }
@@ -510,7 +511,7 @@ impl Engine {
         self.replica.sessions = database.sessions;
         // The new state does not show which sessions have moved.
         self.replica.leaving.clear();
-        self.replica.moves.clear();
+        self.replica.moves.reset(self.replica.tree.last_zxid());
     }
 
     fn take_role(&mut self, role: Role, now: Time) {

@@ -225,6 +225,11 @@ impl Engine {
             return;
         };
         if is_superseded {
+            // The leader may have logged one move for this handshake and the next.
+            if self.replica.sessions.contains_key(&session) {
+                let zxid = self.replica.tree.last_zxid();
+                self.replica.moves.record(session, zxid);
+            }
             self.replica.connect_response(conn, Some(session));
             self.replica.close(conn, CloseReason::SessionMoved);
             return;
@@ -251,7 +256,7 @@ impl Engine {
             return self.reject_handshake(conn);
         };
         state.may_be_stale =
-            state.is_pipelined && state.last_zxid_seen < self.replica.moves.previous(session);
+            state.is_pipelined && state.last_zxid_seen < self.replica.moves.threshold(session);
         self.replica.connect_response(conn, Some(session));
         self.replica.mark_dirty(conn);
     }

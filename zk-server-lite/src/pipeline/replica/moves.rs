@@ -18,31 +18,32 @@ pub(crate) struct Moves {
     /// The epoch of this member's latest role, if its leader was ours and so logged moves. In other
     /// epochs, any transaction of a session may have come from a new connection.
     pub(crate) logged_epoch: Option<u32>,
+    /// Moves up to this zxid are unknown, because the state came from a snapshot or from disk.
+    floor: Zxid,
     latest: BTreeMap<SessionId, [Zxid; 2]>,
 }
 
 impl Moves {
     /// Records that a session moved at `zxid`, or may have.
-    pub(super) fn record(&mut self, session: SessionId, zxid: Zxid) {
+    pub(crate) fn record(&mut self, session: SessionId, zxid: Zxid) {
         let moves = self.latest.entry(session).or_default();
         *moves = [moves[1], zxid];
     }
 
-    /// Returns the move before that of the handshake that is completing, or 0 if there is none.
-    pub(crate) fn previous(&self, session: SessionId) -> Zxid {
+    /// Returns the zxid that a completing handshake must have seen to be the session's newest.
+    pub(crate) fn threshold(&self, session: SessionId) -> Zxid {
         let [previous, last] = self.latest.get(&session).copied().unwrap_or_default();
-        match self.logged_epoch {
-            Some(_) => previous,
-            None => last,
-        }
+        // If moves are logged, the last one is that handshake's own.
+        self.floor.max(self.logged_epoch.map_or(last, |_| previous))
     }
 
     pub(super) fn remove(&mut self, session: SessionId) {
         self.latest.remove(&session);
     }
 
-    /// Drops the moves of a history that has been replaced.
-    pub(crate) fn clear(&mut self) {
+    /// Starts over from a state that was loaded up to `last_zxid`.
+    pub(crate) fn reset(&mut self, last_zxid: Zxid) {
+        self.floor = last_zxid;
         self.latest.clear();
     }
 }
