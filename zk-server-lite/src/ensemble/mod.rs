@@ -295,8 +295,8 @@ impl ZkEnsemble {
     /// Breaks the network between members: only those of one group hear each other, until [`heal`](Self::heal). Whoever is in no group
     /// hears nobody. Clients reach all members; see [`ZkServer::network`] for theirs.
     ///
-    /// A member that is cut off from the majority answers reads and pings for about 1.2 seconds more. During that time its clients do not
-    /// know that the others may end their sessions.
+    /// A member that is partitioned from the quorum serves reads and pings for about 1.2 seconds
+    /// more. During that time its clients do not know that the leader may expire their sessions.
     ///
     /// # Panics
     /// When there is no such member.
