@@ -80,6 +80,13 @@ impl Mixed {
     pub async fn route_through_proxies(&mut self) {
         let proxies = self.cluster.route_through_proxies().await;
         self.proxies = proxies.expect("proxies");
+        // A follower can connect before its new leader listens. Apache retries a refused connect
+        // for four seconds, but a closed one fails the election and costs all of `initLimit`.
+        if self.apache.is_some() {
+            for (_, proxy) in &self.proxies {
+                proxy.wait_for_upstream(Duration::from_secs(4));
+            }
+        }
     }
 
     /// Silently partitions one member from the others, or with `None` heals the partition.

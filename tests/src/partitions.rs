@@ -35,7 +35,6 @@ pub async fn isolated_holders_stop_in_time(
     kind: Kind,
     tick_ms: u32,
 ) {
-    // Apache takes `syncLimit` plus `initLimit` to replace a leader that is isolated this way.
     let (init, sync) = (8_000 / tick_ms, 4_000 / tick_ms);
     let settings = format!("tickTime={tick_ms}\ninitLimit={init}\nsyncLimit={sync}\n");
     let mut ensemble = Mixed::prepare(&settings, apache, 3, 1);

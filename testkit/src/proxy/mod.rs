@@ -34,6 +34,7 @@ use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 use zk_proto::OpCode;
 
 use self::relay::{Connection, Stream};
@@ -100,6 +101,7 @@ impl fmt::Debug for Upstream {
 #[derive(Debug, Clone)]
 struct Control {
     upstream: Upstream,
+    upstream_grace: Duration,
     held: [bool; 2],
     silent: bool,
     delay: [Duration; 2],
@@ -263,6 +265,12 @@ impl Proxy {
         self.0.shared.close_all(true);
     }
 
+    /// Makes a new connection wait up to `grace` for the upstream to listen. The proxy has already
+    /// accepted it, so its client cannot see a refusal and retry.
+    pub fn wait_for_upstream(&self, grace: Duration) {
+        self.set(|control| control.upstream_grace = grace);
+    }
+
     /// Sets whether new connections are closed at once. Open ones are not affected.
     pub fn refuse(&self, refuse: bool) {
         self.set(|control| control.refuse = refuse);
@@ -367,6 +375,7 @@ impl Shared {
             framed,
             control: watch::Sender::new(Control {
                 upstream,
+                upstream_grace: Duration::ZERO,
                 held: [false; 2],
                 silent: false,
                 delay: [Duration::ZERO; 2],
@@ -420,7 +429,7 @@ impl Shared {
                 Upstream::Memory(dial) => connection.relay(client, dial()).await,
                 // If the server is down, the client sees its connection close.
                 Upstream::Tcp(addr) => {
-                    if let Ok(server) = TcpStream::connect(addr).await
+                    if let Ok(server) = connect_within(*addr, control.upstream_grace).await
                         && server.set_nodelay(true).is_ok()
                     {
                         connection.relay(client, server).await;
@@ -429,5 +438,15 @@ impl Shared {
             }
             shared.faults().open -= 1;
         });
+    }
+}
+
+async fn connect_within(addr: SocketAddr, grace: Duration) -> io::Result<TcpStream> {
+    let deadline = Instant::now() + grace;
+    loop {
+        match TcpStream::connect(addr).await {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
+            result => return result,
+        }
     }
 }
