@@ -29,8 +29,8 @@ jobs:
         steps:
           - format lint docs package
           - readme full
-          - apache ensemble mortal_leaders
-          - sim storm
+          - apache ensemble leader_churn
+          - sim chaos
           - deny
           - msrv
     steps:

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use zk_client::{DEFAULT_PORT, SessionId};
-use zk_proto::frame::{DEFAULT_MAX_FRAME, FrameDecoder, begin_frame, end_frame};
+use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
@@ -93,7 +93,7 @@ async fn call(stream: &mut TcpStream, request: &impl Encode) -> io::Result<Bytes
     request.encode(&mut buffer);
     end_frame(&mut buffer, mark);
     stream.write_all_buf(&mut buffer).await?;
-    let decoder = FrameDecoder::new(DEFAULT_MAX_FRAME);
+    let decoder = FrameDecoder::new(DEFAULT_MAX_FRAME_BYTES);
     loop {
         if let Some(frame) = decoder.decode(&mut buffer).map_err(io::Error::other)? {
             return Ok(frame);

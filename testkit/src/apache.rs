@@ -8,7 +8,7 @@ use crate::java;
 use crate::process::Program;
 
 /// The variable that holds the class path of a 3.9 distribution.
-pub const CLASSPATH_39: &str = "ZK_39_CLASSPATH";
+pub const CLASSPATH_39_VAR: &str = "ZK_39_CLASSPATH";
 
 /// The jars of one version of Apache ZooKeeper.
 #[derive(Debug, Clone)]
@@ -37,9 +37,9 @@ impl Distribution {
     ///
     /// # Errors
     /// When something is missing.
-    pub fn chosen() -> Result<Self, String> {
+    pub fn from_env() -> Result<Self, String> {
         match std::env::var("ZK_TEST_SERVER").as_deref() {
-            Ok("apache-3.9") => Self::from_environment_39(),
+            Ok("apache-3.9") => Self::from_env_39(),
             _ => Self::debian(),
         }
     }
@@ -48,17 +48,17 @@ impl Distribution {
     ///
     /// # Errors
     /// When Java or the variable is missing.
-    pub fn from_environment_39() -> Result<Self, String> {
+    pub fn from_env_39() -> Result<Self, String> {
         let java = java::runtime()?;
-        let class_path = std::env::var(CLASSPATH_39)
-            .map_err(|_| format!("{CLASSPATH_39} does not name the jars of a 3.9 server"))?;
+        let class_path = std::env::var(CLASSPATH_39_VAR)
+            .map_err(|_| format!("{CLASSPATH_39_VAR} does not name the jars of a 3.9 server"))?;
         Ok(Self { class_path, java })
     }
 
     /// Returns the server, with a JVM tuned for fast start-up and logging at `info`.
     #[must_use]
     pub fn program(&self) -> Program {
-        let options = java::QUICK_START.into_iter().chain([
+        let options = java::FAST_STARTUP_FLAGS.into_iter().chain([
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
             // The 3.9 jars come with Log4j.
             "-Dorg.apache.logging.log4j.level=info",
@@ -76,7 +76,7 @@ impl Distribution {
     pub fn shell(&self, server: SocketAddr) -> Command {
         let mut shell = Command::new(&self.java);
         shell
-            .args(java::QUICK_START)
+            .args(java::FAST_STARTUP_FLAGS)
             .arg("-cp")
             .arg(&self.class_path)
             .arg("org.apache.zookeeper.ZooKeeperMain")

@@ -7,32 +7,32 @@ use std::task::Poll;
 
 /// When the future is dropped.
 #[derive(Clone, Copy, Debug)]
-pub enum Drop {
+pub enum DropPoint {
     /// Right after its n-th poll: its request is out, the answer is not there.
-    After(usize),
+    AfterPoll(usize),
     /// When it is woken for the poll after its n-th: the answer is there, and nobody looked at it.
-    Woken(usize),
+    OnWake(usize),
 }
 
 /// Drops `future` as told; `None` if it was not ready by then.
 ///
 /// # Cancellation
 /// The future is dropped earlier.
-pub async fn dropped<F: Future>(future: F, when: Drop) -> Option<F::Output> {
+pub async fn drop_at<F: Future>(future: F, point: DropPoint) -> Option<F::Output> {
     let mut future = Box::pin(future);
-    let (polls, woken) = match when {
-        Drop::After(polls) => (polls, false),
-        Drop::Woken(polls) => (polls, true),
+    let (polls, woken) = match point {
+        DropPoint::AfterPoll(polls) => (polls, false),
+        DropPoint::OnWake(polls) => (polls, true),
     };
-    let mut done = 0;
+    let mut polled = 0;
     std::future::poll_fn(move |context| {
-        if done == polls {
+        if polled == polls {
             return Poll::Ready(None);
         }
-        done += 1;
+        polled += 1;
         match future.as_mut().poll(context) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if done == polls && !woken => Poll::Ready(None),
+            Poll::Pending if polled == polls && !woken => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }
     })
@@ -40,8 +40,8 @@ pub async fn dropped<F: Future>(future: F, when: Drop) -> Option<F::Output> {
 }
 
 /// Every way to drop a future that needs fewer than `polls` polls.
-pub fn every_way(polls: usize) -> impl Iterator<Item = Drop> {
-    (0..polls).flat_map(|n| [Drop::After(n), Drop::Woken(n)])
+pub fn drop_points(polls: usize) -> impl Iterator<Item = DropPoint> {
+    (0..polls).flat_map(|n| [DropPoint::AfterPoll(n), DropPoint::OnWake(n)])
 }
 
 /// Drops `future` right after its `polls`-th poll; the output if it was ready by then.
@@ -49,7 +49,7 @@ pub fn every_way(polls: usize) -> impl Iterator<Item = Drop> {
 /// # Cancellation
 /// The future is dropped earlier.
 pub async fn drop_after<F: Future>(future: F, polls: usize) -> Option<F::Output> {
-    dropped(future, Drop::After(polls)).await
+    drop_at(future, DropPoint::AfterPoll(polls)).await
 }
 
 /// Whether `future` is still pending after everything that is ready has been polled once.
@@ -65,7 +65,7 @@ pub async fn is_pending<F: Future>(future: Pin<&mut F>) -> bool {
 #[derive(Debug)]
 pub struct DropFlag(pub Arc<AtomicBool>);
 
-impl std::ops::Drop for DropFlag {
+impl Drop for DropFlag {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use zk_proto::SessionId;
 
 use crate::java;
-use crate::wait::{PATIENCE, soon};
+use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
 mod queue;
 
@@ -26,11 +26,11 @@ pub use queue::{Items, Queue};
 /// Who sees the requests to let go of a lock, who gets the items of a queue, and who waits for the answer to a command.
 #[derive(Debug, Default)]
 struct Listeners {
-    answers: HashMap<u64, oneshot::Sender<String>>,
+    replies: HashMap<u64, oneshot::Sender<String>>,
     revocations: HashMap<String, mpsc::UnboundedSender<()>>,
     items: HashMap<String, mpsc::UnboundedSender<String>>,
     /// How often recipes of a client were woken up.
-    woken: HashMap<String, watch::Sender<u64>>,
+    wakeups: HashMap<String, watch::Sender<u64>>,
 }
 
 /// The Java process. It ends with this process, when its standard input does.
@@ -38,7 +38,7 @@ struct Listeners {
 pub struct Curator {
     commands: Mutex<ChildStdin>,
     listeners: Arc<Mutex<Listeners>>,
-    last: AtomicU64,
+    next_id: AtomicU64,
     child: Mutex<Child>,
     /// Whether the program runs. Closed when it has ended before.
     ready: watch::Receiver<bool>,
@@ -46,12 +46,12 @@ pub struct Curator {
 
 /// How long Java may take to compile the program and to start it. That is some seconds of a processor, of which a loaded machine may have
 /// little, and which have nothing to do with the time for an answer.
-const START: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Long enough for a loaded machine, and for a test that stops the network for a while.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic of a test elsewhere leaves plain values here, which stay usable.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -73,7 +73,7 @@ impl Curator {
     ///
     /// # Errors
     /// As [`shared`](Self::shared).
-    pub fn another() -> Result<&'static Self, String> {
+    pub fn start_dedicated() -> Result<&'static Self, String> {
         // As long as this process, like the shared one: clients refer to it.
         Self::start().map(|curator| &*Box::leak(Box::new(curator)))
     }
@@ -83,7 +83,7 @@ impl Curator {
     /// # Panics
     /// When it cannot be ended.
     pub fn kill(&self) {
-        let mut child = locked(&self.child);
+        let mut child = lock(&self.child);
         child.kill().expect("a child of this process");
         child.wait().expect("a child of this process");
     }
@@ -95,7 +95,7 @@ impl Curator {
         let jars = java::debian_jars(&jars, "libcurator-recipes-java")?;
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("java/CuratorClients.java");
         let mut child = Command::new(java::runtime()?)
-            .args(java::QUICK_START)
+            .args(java::FAST_STARTUP_FLAGS)
             // Servers come and go in tests, and Curator's log is about little else.
             .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off")
             .args(["-cp", &java::class_path(&jars)])
@@ -108,28 +108,28 @@ impl Curator {
             return Err("java has no pipes".to_owned());
         };
         let listeners = Arc::<Mutex<Listeners>>::default();
-        let hear = Arc::clone(&listeners);
+        let thread_listeners = Arc::clone(&listeners);
         let (started, ready) = watch::channel(false);
-        std::thread::spawn(move || listen(output, started, &hear));
+        std::thread::spawn(move || read_output(output, started, &thread_listeners));
         Ok(Self {
             commands: Mutex::new(commands),
             listeners,
-            last: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
             child: Mutex::new(child),
             ready,
         })
     }
 
     /// Waits until the program runs, which it may not do yet when it was [started](Self::start).
-    async fn until_ready(&self) {
+    async fn wait_ready(&self) {
         let mut ready = self.ready.clone();
-        let ready = tokio::time::timeout(START, ready.wait_for(|ready| *ready)).await;
+        let ready = tokio::time::timeout(START_TIMEOUT, ready.wait_for(|ready| *ready)).await;
         match ready {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => panic!(
                 "Java ended before Curator's clients were ready; its standard error says why"
             ),
-            Err(_) => panic!("Curator's clients are not ready within {START:?}"),
+            Err(_) => panic!("Curator's clients are not ready within {START_TIMEOUT:?}"),
         }
     }
 
@@ -141,7 +141,7 @@ impl Curator {
     /// # Cancellation
     /// The client stays until the process ends.
     pub async fn connect(&'static self, addr: SocketAddr) -> CuratorClient {
-        self.connect_for(addr, SESSION_TIMEOUT).await
+        self.connect_with_timeout(addr, SESSION_TIMEOUT).await
     }
 
     /// The same, with this session timeout.
@@ -151,42 +151,48 @@ impl Curator {
     ///
     /// # Cancellation
     /// As [`connect`](Self::connect).
-    pub async fn connect_for(&'static self, addr: SocketAddr, timeout: Duration) -> CuratorClient {
-        let name = format!("curator-{}", self.last.fetch_add(1, Ordering::Relaxed));
+    pub async fn connect_with_timeout(
+        &'static self,
+        addr: SocketAddr,
+        timeout: Duration,
+    ) -> CuratorClient {
+        let name = format!("curator-{}", self.next_id.fetch_add(1, Ordering::Relaxed));
         let (sender, revocations) = mpsc::unbounded_channel();
-        let (wakes, woken) = watch::channel(0);
-        locked(&self.listeners)
+        let (wakeups_tx, wakeups) = watch::channel(0);
+        lock(&self.listeners)
             .revocations
             .insert(name.clone(), sender);
-        locked(&self.listeners).woken.insert(name.clone(), wakes);
+        lock(&self.listeners)
+            .wakeups
+            .insert(name.clone(), wakeups_tx);
         let client = CuratorClient {
             curator: self,
             name,
             revocations,
-            woken,
+            wakeups,
         };
-        self.until_ready().await;
+        self.wait_ready().await;
         let command = format!("connect {addr} {}", timeout.as_millis());
-        client.ask(&command, "connected").await;
+        client.call(&command, "connected").await;
         client
     }
 
     /// Sends a command; the answer comes when the client has done it.
-    fn tell(&self, client: &str, command: &str) -> oneshot::Receiver<String> {
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
-        let (sender, answer) = oneshot::channel();
-        locked(&self.listeners).answers.insert(number, sender);
-        let line = format!("{number} {client} {command}\n");
-        if locked(&self.commands).write_all(line.as_bytes()).is_err() {
+    fn send(&self, client: &str, command: &str) -> oneshot::Receiver<String> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, reply) = oneshot::channel();
+        lock(&self.listeners).replies.insert(id, sender);
+        let line = format!("{id} {client} {command}\n");
+        if lock(&self.commands).write_all(line.as_bytes()).is_err() {
             // Then nobody will answer, which whoever waits is told.
-            locked(&self.listeners).answers.clear();
+            lock(&self.listeners).replies.clear();
         }
-        answer
+        reply
     }
 }
 
 /// Hands each line to whoever waits for it, until the process ends.
-fn listen(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mutex<Listeners>) {
+fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mutex<Listeners>) {
     for line in BufReader::new(output).lines() {
         let Ok(line) = line else { break };
         let Some((first, rest)) = line.split_once(' ') else {
@@ -195,30 +201,30 @@ fn listen(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mutex<L
             }
             continue;
         };
-        let mut listeners = locked(listeners);
+        let mut listeners = lock(listeners);
         // Nobody may be waiting any more: a test has dropped its future, or its client.
         if first == "revocation" {
             if let Some(client) = listeners.revocations.get(rest) {
                 let _ = client.send(());
             }
         } else if first == "woken" {
-            if let Some(woken) = listeners.woken.get(rest) {
-                woken.send_modify(|times| *times += 1);
+            if let Some(wakeups) = listeners.wakeups.get(rest) {
+                wakeups.send_modify(|times| *times += 1);
             }
         } else if first == "item" {
             let (client, item) = rest.split_once(' ').unwrap_or((rest, ""));
             if let Some(items) = listeners.items.get(client) {
                 let _ = items.send(item.to_owned());
             }
-        } else if let Some(answer) = first
+        } else if let Some(reply) = first
             .parse()
             .ok()
-            .and_then(|number| listeners.answers.remove(&number))
+            .and_then(|id| listeners.replies.remove(&id))
         {
-            let _ = answer.send(rest.to_owned());
+            let _ = reply.send(rest.to_owned());
         }
     }
-    *locked(listeners) = Listeners::default();
+    *lock(listeners) = Listeners::default();
 }
 
 /// What Curator can hold, by the names of its classes.
@@ -287,7 +293,7 @@ pub struct CuratorClient {
     curator: &'static Curator,
     name: String,
     revocations: mpsc::UnboundedReceiver<()>,
-    woken: watch::Receiver<u64>,
+    wakeups: watch::Receiver<u64>,
 }
 
 impl CuratorClient {
@@ -297,7 +303,7 @@ impl CuratorClient {
         &self.name
     }
 
-    /// Takes what the recipe has on this path; `None` when that is not to be had within `limit`. What is held already can be taken
+    /// Takes what the recipe has on this path; `None` when that is not to be had within `timeout`. What is held already can be taken
     /// once more if Curator lets a thread do that.
     ///
     /// # Panics
@@ -305,20 +311,21 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// *Unknown outcome*: the client goes on, and may get it.
-    pub async fn acquire(&self, recipe: Recipe, path: &str, limit: Duration) -> Option<HeldNode> {
-        let command = format!("acquire {recipe} {path} {}", limit.as_millis());
+    pub async fn acquire(&self, recipe: Recipe, path: &str, timeout: Duration) -> Option<HeldNode> {
+        let command = format!("acquire {recipe} {path} {}", timeout.as_millis());
         // The recipe keeps the time; beyond that an answer takes as long as any other.
-        let answer = tokio::time::timeout(limit + PATIENCE, self.answer(&command)).await;
-        let answer = answer.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
-        if answer == "timeout" {
+        let reply =
+            tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
+        let reply = reply.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
+        if reply == "timeout" {
             return None;
         }
-        match answer.split(' ').collect::<Vec<_>>()[..] {
+        match reply.split(' ').collect::<Vec<_>>()[..] {
             ["acquired", path, czxid] => Some(HeldNode {
                 path: path.to_owned(),
                 czxid: czxid.parse().expect("a zxid"),
             }),
-            _ => panic!("{}: `{command}` is answered by `{answer}`", self.name),
+            _ => panic!("{}: `{command}` is answered by `{reply}`", self.name),
         }
     }
 
@@ -330,7 +337,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn release(&self, recipe: Recipe, path: &str) {
-        self.ask(&format!("release {recipe} {path}"), "released")
+        self.call(&format!("release {recipe} {path}"), "released")
             .await;
     }
 
@@ -344,7 +351,7 @@ impl CuratorClient {
     /// No effect.
     pub async fn participants(&self, recipe: Recipe, path: &str) -> Vec<String> {
         let command = format!("participants {recipe} {path}");
-        let names = self.ask(&command, "participants").await;
+        let names = self.call(&command, "participants").await;
         names.split_whitespace().map(str::to_owned).collect()
     }
 
@@ -355,28 +362,29 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// No effect.
-    pub async fn leads(&self, recipe: Recipe, path: &str) -> bool {
-        self.ask(&format!("holds {recipe} {path}"), "holds").await == "true"
+    pub async fn has_leadership(&self, recipe: Recipe, path: &str) -> bool {
+        self.call(&format!("holds {recipe} {path}"), "holds").await == "true"
     }
 
-    /// Waits until a `DistributedBarrier` is not set; false if it still is after `limit`.
+    /// Waits until a `DistributedBarrier` is not set; false if it still is after `timeout`.
     ///
     /// # Panics
     /// When Curator fails.
     ///
     /// # Cancellation
     /// The client goes on waiting.
-    pub async fn wait_on_barrier(&self, path: &str, limit: Duration) -> bool {
-        let command = format!("wait-barrier {path} {}", limit.as_millis());
-        let answer = tokio::time::timeout(limit + PATIENCE, self.answer(&command)).await;
-        match answer.as_deref() {
+    pub async fn wait_on_barrier(&self, path: &str, timeout: Duration) -> bool {
+        let command = format!("wait-barrier {path} {}", timeout.as_millis());
+        let reply =
+            tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
+        match reply.as_deref() {
             Ok("barrier open") => true,
             Ok("barrier set") => false,
             other => panic!("{}: `{command}` is answered by {other:?}", self.name),
         }
     }
 
-    /// Its session and the password of that, for [`end_session`](crate::raw::end_session).
+    /// Its session and the password of that, for [`kill_session`](crate::raw::kill_session).
     ///
     /// # Panics
     /// When Curator fails.
@@ -384,8 +392,8 @@ impl CuratorClient {
     /// # Cancellation
     /// No effect.
     pub async fn session(&self) -> (SessionId, Vec<u8>) {
-        let answer = self.ask("session", "session").await;
-        let (id, password) = answer.split_once(' ').expect("a session and its password");
+        let reply = self.call("session", "session").await;
+        let (id, password) = reply.split_once(' ').expect("a session and its password");
         let digits = password.as_bytes().chunks(2);
         let byte = |digits| {
             let digits = std::str::from_utf8(digits).expect("digits");
@@ -395,7 +403,7 @@ impl CuratorClient {
         (SessionId(id), digits.map(byte).collect())
     }
 
-    /// Lets others ask for the lock, from the next time it is taken: see [`revocation`](Self::revocation). For a mutex, and the
+    /// Lets others ask for the lock, from the next time it is taken: see [`wait_revocation_request`](Self::wait_revocation_request). For a mutex, and the
     /// sides of a read-write lock.
     ///
     /// # Panics
@@ -404,7 +412,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn make_revocable(&self, recipe: Recipe, path: &str) {
-        self.ask(&format!("revocable {recipe} {path}"), "revocable")
+        self.call(&format!("revocable {recipe} {path}"), "revocable")
             .await;
     }
 
@@ -415,9 +423,9 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// No effect.
-    pub async fn revocation(&mut self) {
-        let asked = soon(self.revocations.recv()).await;
-        asked.expect("the Java process runs");
+    pub async fn wait_revocation_request(&mut self) {
+        let request = with_timeout(self.revocations.recv()).await;
+        request.expect("the Java process runs");
     }
 
     /// Waits until events have woken up recipes of this client so many times since it was connected. Before that they may not know what a server has
@@ -428,10 +436,10 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// No effect.
-    pub async fn until_woken(&self, times: u64) {
-        let mut woken = self.woken.clone();
-        let woken = soon(woken.wait_for(|woken| *woken >= times)).await;
-        woken.expect("the Java process runs");
+    pub async fn wait_wakeups(&self, times: u64) {
+        let mut wakeups = self.wakeups.clone();
+        let wakeups = with_timeout(wakeups.wait_for(|wakeups| *wakeups >= times)).await;
+        wakeups.expect("the Java process runs");
     }
 
     /// Waits until there is a session after one that was lost, and all recipes of the client know that. Each such session is told once.
@@ -441,8 +449,8 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// The client goes on waiting.
-    pub async fn recovered(&self) {
-        self.ask("recovered", "recovered").await;
+    pub async fn wait_recovered(&self) {
+        self.call("recovered", "recovered").await;
     }
 
     /// Ends the session, and returns when it has ended. To drop the client does not wait for that.
@@ -453,7 +461,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn close(self) {
-        self.ask("close", "closed").await;
+        self.call("close", "closed").await;
     }
 
     /// Asks the holder whose node this is to let go.
@@ -464,7 +472,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn attempt_revoke(&self, node: &str) {
-        self.ask(&format!("revoke {node}"), "revoke sent").await;
+        self.call(&format!("revoke {node}"), "revoke sent").await;
     }
 
     /// The value of a `SharedCount`.
@@ -475,7 +483,7 @@ impl CuratorClient {
     /// # Cancellation
     /// No effect.
     pub async fn count(&self, path: &str) -> i32 {
-        let count = self.ask(&format!("count {path}"), "count").await;
+        let count = self.call(&format!("count {path}"), "count").await;
         count.parse().expect("a number")
     }
 
@@ -488,7 +496,7 @@ impl CuratorClient {
     /// It is done nevertheless.
     pub async fn set_count(&self, path: &str, count: i32) {
         let command = format!("set-count {path} {count}");
-        self.ask(&command, "count set").await;
+        self.call(&command, "count set").await;
     }
 
     /// The text of a `SharedValue`, which has no spaces.
@@ -499,7 +507,7 @@ impl CuratorClient {
     /// # Cancellation
     /// No effect.
     pub async fn value(&self, path: &str) -> String {
-        self.ask(&format!("value {path}"), "value").await
+        self.call(&format!("value {path}"), "value").await
     }
 
     /// Sets a `SharedValue`.
@@ -511,7 +519,7 @@ impl CuratorClient {
     /// It is done nevertheless.
     pub async fn set_value(&self, path: &str, text: &str) {
         let command = format!("set-value {path} {text}");
-        self.ask(&command, "value set").await;
+        self.call(&command, "value set").await;
     }
 
     /// Adds `number` so many `times` to a `DistributedAtomicLong` (`kind` is `long`) or `DistributedAtomicInteger` (`integer`) that is promoted
@@ -522,9 +530,9 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// It is done nevertheless.
-    pub async fn add(&self, kind: &str, path: &str, number: i32, times: u32) -> i64 {
-        let command = format!("add {kind} {path} {number} {times}");
-        let sum = self.ask(&command, "added").await;
+    pub async fn add(&self, kind: &str, path: &str, delta: i32, times: u32) -> i64 {
+        let command = format!("add {kind} {path} {delta} {times}");
+        let sum = self.call(&command, "added").await;
         sum.parse().expect("a number")
     }
 
@@ -535,8 +543,8 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// No effect.
-    pub async fn atomic(&self, path: &str) -> String {
-        self.ask(&format!("atomic {path}"), "atomic").await
+    pub async fn atomic_value(&self, path: &str) -> String {
+        self.call(&format!("atomic {path}"), "atomic").await
     }
 
     /// Replaces the text of a `DistributedAtomicValue` if it is as `expected`; whether it was.
@@ -546,9 +554,9 @@ impl CuratorClient {
     ///
     /// # Cancellation
     /// It is done nevertheless.
-    pub async fn swap(&self, path: &str, expected: &str, text: &str) -> bool {
+    pub async fn compare_and_set(&self, path: &str, expected: &str, text: &str) -> bool {
         let command = format!("swap {path} {expected} {text}");
-        self.ask(&command, "swapped").await == "true"
+        self.call(&command, "swapped").await == "true"
     }
 
     /// Sets the data of a node to a text without spaces, `compressed()`.
@@ -559,19 +567,19 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn set_compressed(&self, path: &str, text: &str) {
-        self.ask(&format!("compress {path} {text}"), "compressed")
+        self.call(&format!("compress {path} {text}"), "compressed")
             .await;
     }
 
-    /// The text of a node, `decompressed()`.
+    /// The text of a node, `get_decompressed()`.
     ///
     /// # Panics
     /// When Curator fails, also because the data are not compressed.
     ///
     /// # Cancellation
     /// No effect.
-    pub async fn decompressed(&self, path: &str) -> String {
-        self.ask(&format!("decompress {path}"), "decompressed")
+    pub async fn get_decompressed(&self, path: &str) -> String {
+        self.call(&format!("decompress {path}"), "decompressed")
             .await
     }
 
@@ -583,7 +591,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn create(&self, path: &str) {
-        self.ask(&format!("create {path}"), "created").await;
+        self.call(&format!("create {path}"), "created").await;
     }
 
     /// Deletes a node.
@@ -594,32 +602,32 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn delete(&self, path: &str) {
-        self.ask(&format!("delete {path}"), "deleted").await;
+        self.call(&format!("delete {path}"), "deleted").await;
     }
 
-    /// Sends a command whose answer must begin with `start`; returns the rest of it.
-    async fn ask(&self, command: &str, start: &str) -> String {
-        let answer = soon(self.answer(command)).await;
-        match answer.strip_prefix(start) {
+    /// Sends a command whose answer must begin with `prefix`; returns the rest of it.
+    async fn call(&self, command: &str, prefix: &str) -> String {
+        let reply = with_timeout(self.send_and_wait(command)).await;
+        match reply.strip_prefix(prefix) {
             Some(rest) => rest.trim_start().to_owned(),
-            None => panic!("{}: `{command}` is answered by `{answer}`", self.name),
+            None => panic!("{}: `{command}` is answered by `{reply}`", self.name),
         }
     }
 
-    async fn answer(&self, command: &str) -> String {
-        let answer = self.curator.tell(&self.name, command).await;
-        answer.unwrap_or_else(|_| panic!("the Java process ended before it answered `{command}`"))
+    async fn send_and_wait(&self, command: &str) -> String {
+        let reply = self.curator.send(&self.name, command).await;
+        reply.unwrap_or_else(|_| panic!("the Java process ended before it answered `{command}`"))
     }
 }
 
 impl Drop for CuratorClient {
     fn drop(&mut self) {
-        let mut listeners = locked(&self.curator.listeners);
+        let mut listeners = lock(&self.curator.listeners);
         listeners.revocations.remove(&self.name);
         listeners.items.remove(&self.name);
-        listeners.woken.remove(&self.name);
+        listeners.wakeups.remove(&self.name);
         drop(listeners);
         // Nobody waits for it: the server may be gone, and closing takes its time then.
-        drop(self.curator.tell(&self.name, "close"));
+        drop(self.curator.send(&self.name, "close"));
     }
 }

@@ -23,10 +23,10 @@ pub const SUPER_PASSWORD: &str = "open-sesame";
 pub const SUPER_DIGEST: &str = "super:LP2KnUF9suyHm7CDSqpcMKUtKxE=";
 
 /// How long the reader's session may live without a word; long enough for a slow machine.
-const SESSION_MS: i32 = 60_000;
+const SESSION_TIMEOUT_MS: i32 = 60_000;
 
 /// Nodes that are asked for before the answers are read, so that a tree with many does not take long.
-const BATCH: usize = 50;
+const BATCH_NODES: usize = 50;
 
 /// One node as its clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,18 +47,18 @@ pub type Tree = BTreeMap<String, Node>;
 /// # Errors
 /// When the server ends the connection, or refuses a read.
 pub fn tree(addr: SocketAddr) -> io::Result<Tree> {
-    let (mut connection, _) = RawConnection::session(addr, SESSION_MS)?;
+    let (mut connection, _) = RawConnection::session(addr, SESSION_TIMEOUT_MS)?;
     let auth = AuthPacket {
         auth_type: 0,
         scheme: "digest".into(),
         auth: Bytes::from(format!("super:{SUPER_PASSWORD}")).into(),
     };
-    ask(&mut connection, OpCode::AUTH, &auth)?;
-    let mut found = Tree::new();
+    call(&mut connection, OpCode::AUTH, &auth)?;
+    let mut nodes = Tree::new();
     let mut queue = vec!["/".to_owned()];
     while !queue.is_empty() {
-        let batch = queue.split_off(queue.len().saturating_sub(BATCH));
-        let mut asked = Vec::new();
+        let batch = queue.split_off(queue.len().saturating_sub(BATCH_NODES));
+        let mut xids = Vec::new();
         for path in &batch {
             let read = PathWatchRequest {
                 path: path.as_str().into(),
@@ -67,14 +67,14 @@ pub fn tree(addr: SocketAddr) -> io::Result<Tree> {
             let acl = PathRequest {
                 path: path.as_str().into(),
             };
-            asked.push([
+            xids.push([
                 connection.send(OpCode::GET_CHILDREN2, &read)?,
                 connection.send(OpCode::GET_DATA, &read)?,
                 connection.send(OpCode::GET_ACL, &acl)?,
             ]);
         }
-        for (path, [children, data, acl]) in batch.into_iter().zip(asked) {
-            let frame = answer(&mut connection, OpCode::GET_CHILDREN2, children)?;
+        for (path, [children, data, acl]) in batch.into_iter().zip(xids) {
+            let frame = recv_reply(&mut connection, OpCode::GET_CHILDREN2, children)?;
             let children = decode::<Children2Response<'_>>(&frame)?
                 .children
                 .unwrap_or_default();
@@ -82,27 +82,27 @@ pub fn tree(addr: SocketAddr) -> io::Result<Tree> {
                 let slash = if path == "/" { "" } else { &path };
                 queue.push(format!("{slash}/{}", name.or_empty()));
             }
-            let frame = answer(&mut connection, OpCode::GET_DATA, data)?;
+            let frame = recv_reply(&mut connection, OpCode::GET_DATA, data)?;
             let GetDataResponse { data, stat } = decode(&frame)?;
-            let frame = answer(&mut connection, OpCode::GET_ACL, acl)?;
+            let frame = recv_reply(&mut connection, OpCode::GET_ACL, acl)?;
             let AclResponse { acl, .. } = decode(&frame)?;
-            found.insert(path, Node { data, stat, acl });
+            nodes.insert(path, Node { data, stat, acl });
         }
     }
-    ask(
+    call(
         &mut connection,
         OpCode::CLOSE_SESSION,
         &zk_proto::session::Request::Empty,
     )?;
-    Ok(found)
+    Ok(nodes)
 }
 
-fn ask(connection: &mut RawConnection, op: OpCode, body: &impl Encode) -> io::Result<Bytes> {
+fn call(connection: &mut RawConnection, op: OpCode, body: &impl Encode) -> io::Result<Bytes> {
     let xid = connection.send(op, body)?;
-    answer(connection, op, xid)
+    recv_reply(connection, op, xid)
 }
 
-fn answer(connection: &mut RawConnection, op: OpCode, xid: Xid) -> io::Result<Bytes> {
+fn recv_reply(connection: &mut RawConnection, op: OpCode, xid: Xid) -> io::Result<Bytes> {
     let reply = connection.reply_to(xid)?;
     match reply.header.err {
         ErrorCode::OK => Ok(reply.body),
@@ -116,7 +116,7 @@ fn decode<'a, T: zk_proto::jute::Decode<'a>>(frame: &'a Bytes) -> io::Result<T> 
 
 /// Where two trees differ, a line each; empty when they are equal.
 #[must_use]
-pub fn differences(left: &Tree, right: &Tree) -> String {
+pub fn diff(left: &Tree, right: &Tree) -> String {
     let mut text = String::new();
     let paths: std::collections::BTreeSet<_> = left.keys().chain(right.keys()).collect();
     for path in paths {

@@ -14,7 +14,7 @@ const DEBIAN_JARS: &str = "/usr/share/java";
 /// # Errors
 /// When it does not run, saying how that was found out.
 pub fn runtime() -> Result<PathBuf, String> {
-    tool("java")
+    find_tool("java")
 }
 
 /// The `javac` to compile with, found as [`runtime`] finds `java`.
@@ -22,23 +22,23 @@ pub fn runtime() -> Result<PathBuf, String> {
 /// # Errors
 /// When it does not run.
 pub fn compiler() -> Result<PathBuf, String> {
-    tool("javac")
+    find_tool("javac")
 }
 
-fn tool(name: &str) -> Result<PathBuf, String> {
+fn find_tool(name: &str) -> Result<PathBuf, String> {
     let path = match std::env::var_os("JAVA_HOME") {
         Some(home) if Path::new(&home).join("bin").join(name).exists() => {
             Path::new(&home).join("bin").join(name)
         }
         _ => PathBuf::from(name),
     };
-    let ran = Command::new(&path)
+    let result = Command::new(&path)
         .arg("-version")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    match ran {
+    match result {
         Ok(status) if status.success() => Ok(path),
         Ok(status) => Err(format!("`{name} -version` ended with {status}")),
         Err(error) => Err(format!(
@@ -82,16 +82,16 @@ pub fn source(name: &str) -> PathBuf {
     programs.join(format!("{name}.java"))
 }
 
-/// Compiles a program of one file into the directory `into`.
+/// Compiles a program of one file into the directory `out_dir`.
 ///
 /// # Errors
 /// What the compiler said.
-pub fn compile(source: &Path, jars: &[PathBuf], into: &Path) -> Result<(), String> {
+pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), String> {
     let output = Command::new(compiler()?)
         .arg("-cp")
         .arg(class_path(jars))
         .args(["-Xlint:all,-path,-classfile,-processing", "-Werror", "-d"])
-        .arg(into)
+        .arg(out_dir)
         .arg(source)
         .stdin(Stdio::null())
         .output()
@@ -115,33 +115,35 @@ pub fn compile(source: &Path, jars: &[PathBuf], into: &Path) -> Result<(), Strin
 pub fn public_api(jars: &[PathBuf]) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut classes = Vec::new();
     for jar in jars {
-        let files = say(Command::new("jar").arg("tf").arg(jar))?;
+        let files = stdout_of(Command::new("jar").arg("tf").arg(jar))?;
         let names = files.lines().filter_map(|file| file.strip_suffix(".class"));
         classes.extend(names.map(|name| name.replace('/', ".")));
     }
-    let declared = say(Command::new("javap")
-        .args(["-public", "-cp", &class_path(jars)])
-        .args(&classes))?;
+    let declared = stdout_of(
+        Command::new("javap")
+            .args(["-public", "-cp", &class_path(jars)])
+            .args(&classes),
+    )?;
     let mut api = BTreeMap::new();
     let mut members: Option<&mut Vec<String>> = None;
     for line in declared.lines() {
-        let inside = line.starts_with(' ');
+        let is_member = line.starts_with(' ');
         if let Some(head) = line.strip_suffix('{') {
-            let mut words = head.split([' ', '<']);
-            let kind = words.find(|word| matches!(*word, "class" | "interface"));
-            let name = kind.and_then(|_| words.next()).unwrap_or_default();
+            let mut tokens = head.split([' ', '<']);
+            let kind = tokens.find(|token| matches!(*token, "class" | "interface"));
+            let name = kind.and_then(|_| tokens.next()).unwrap_or_default();
             members = head
                 .starts_with("public ")
                 .then(|| api.entry(name.to_owned()).or_default());
-        } else if inside && let Some(members) = &mut members {
-            members.extend(member(line));
+        } else if is_member && let Some(members) = &mut members {
+            members.extend(member_name(line));
         }
     }
     Ok(api)
 }
 
 /// The name that a line of `javap` declares.
-fn member(line: &str) -> Option<String> {
+fn member_name(line: &str) -> Option<String> {
     let signature = line.split('(').next()?.trim_end_matches(';');
     let name = signature.rsplit(' ').next()?;
     let inherited = [
@@ -157,7 +159,7 @@ fn member(line: &str) -> Option<String> {
 }
 
 /// What a command prints.
-fn say(command: &mut Command) -> Result<String, String> {
+fn stdout_of(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().map_err(|error| {
         format!("`{program}` does not run ({error}): install `default-jdk-headless`")
@@ -173,7 +175,7 @@ fn say(command: &mut Command) -> Result<String, String> {
 }
 
 /// Options that make a short-lived Java process start fast and stay small.
-pub const QUICK_START: [&str; 4] = [
+pub const FAST_STARTUP_FLAGS: [&str; 4] = [
     "-Xshare:auto",
     "-XX:TieredStopAtLevel=1",
     "-XX:+UseSerialGC",

@@ -17,10 +17,10 @@
 //! | put TLS in front of a server, or make certificates | `tls`, with the feature of that name |
 //! | run `zk-server` or [Apache ZooKeeper](apache) as processes | [`process`], with the settings of [`options`] |
 //! | find a port for a process | [`ports`] |
-//! | run many Apache ZooKeepers in a row in one JVM | [`many_servers`] |
+//! | run many Apache ZooKeepers in a row in one JVM | [`server_launcher`] |
 //! | let clients of Apache Curator take and release locks and leaderships | [`curator`] |
 //! | read all that a server holds, and compare two servers by it | [`dump`] |
-//! | run a process that takes commands line by line | [`talker`] |
+//! | run a process that takes commands line by line | [`line_process`] |
 //! | find Java, and compile the programs of `testkit/java` | [`java`] |
 //! | find a Python that has kazoo | [`python`] |
 //! | read what the code under test logs | [`log`] |
@@ -31,9 +31,9 @@ pub mod curator;
 pub mod dump;
 pub mod fake;
 pub mod java;
+pub mod line_process;
 pub mod log;
 pub mod lossy_disk;
-pub mod many_servers;
 pub mod options;
 pub mod ports;
 pub mod process;
@@ -42,7 +42,7 @@ pub mod python;
 pub mod raw;
 mod scale;
 mod seed;
-pub mod talker;
+pub mod server_launcher;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod wait;

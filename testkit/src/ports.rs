@@ -4,28 +4,28 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Where [`lasting_port`] looks: below the ports that the system gives to connections, from 32768 on.
-const FIRST: u16 = 12_000;
-const COUNT: usize = 20_000;
+/// Where [`reserve_loopback_port`] looks: below the ports that the system gives to connections, from 32768 on.
+const FIRST_PORT: u16 = 12_000;
+const PORT_COUNT: usize = 20_000;
 
 /// A port on the loopback that nobody listens on. No test is given it as long as this process runs, and no connection.
 ///
 /// # Errors
 /// When there is none.
-pub fn lasting_port() -> std::io::Result<SocketAddr> {
+pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
     static TRIED: AtomicUsize = AtomicUsize::new(0);
     // Servers here do not use UDP: to have that port says to the tests of other processes that this one is taken.
-    static TAKEN: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
-    let begin = std::process::id() as usize * 97;
-    for _ in 0..COUNT {
-        let at = TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST + u16::try_from((begin + at) % COUNT).unwrap_or_default();
-        let Ok(taken) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else {
+    static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let start = std::process::id() as usize * 97;
+    for _ in 0..PORT_COUNT {
+        let attempt = TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = FIRST_PORT + u16::try_from((start + attempt) % PORT_COUNT).unwrap_or_default();
+        let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else {
             continue;
         };
         if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            let mut all = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-            all.push(taken);
+            let mut all = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+            all.push(reservation);
             return listener.local_addr();
         }
     }
@@ -39,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_is_given_a_port() {
-        let ports: BTreeSet<_> = (0..50).map(|_| lasting_port().unwrap()).collect();
+    fn reserved_ports_are_unique_and_bindable() {
+        let ports: BTreeSet<_> = (0..50).map(|_| reserve_loopback_port().unwrap()).collect();
         assert_eq!(ports.len(), 50);
         for port in ports {
             assert!(UdpSocket::bind(port).is_err(), "another process takes it");

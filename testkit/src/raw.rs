@@ -18,13 +18,13 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
-use crate::wait::{PATIENCE, wait_until};
+use crate::wait::{WAIT_TIMEOUT, wait_until};
 
 /// Reply frames are not limited by servers; this only stops a broken one.
-const MAX_FRAME: usize = 64 << 20;
+const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// How long a connection must be quiet to be called silent.
-const MOMENT: Duration = Duration::from_millis(50);
+const QUIET_PERIOD: Duration = Duration::from_millis(50);
 
 /// What came next on the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum Received {
     /// The peer closed or reset the connection.
     Closed,
     /// Nothing came before the deadline.
-    Silence,
+    TimedOut,
 }
 
 /// A reply's header, and what came behind it.
@@ -62,8 +62,8 @@ impl RawConnection {
     /// # Errors
     /// When nobody listens.
     pub fn open(addr: SocketAddr) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&addr, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = TcpStream::connect_timeout(&addr, WAIT_TIMEOUT)?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Self {
             stream,
@@ -96,7 +96,7 @@ impl RawConnection {
     ) -> io::Result<Option<ConnectResponse>> {
         // A server that refuses may have closed already; what it said before is still to be read.
         drop(self.send_attach(timeout_ms, session_id, passwd));
-        self.attached()
+        self.recv_attach()
     }
 
     /// Asks as [`attach`](Self::attach) does, and does not wait.
@@ -123,7 +123,7 @@ impl RawConnection {
     ///
     /// # Errors
     /// When nothing comes in time, or what comes is no connect response.
-    pub fn attached(&mut self) -> io::Result<Option<ConnectResponse>> {
+    pub fn recv_attach(&mut self) -> io::Result<Option<ConnectResponse>> {
         let response = self.connect_response()?;
         Ok(response.filter(|response| response.timeout > 0))
     }
@@ -139,9 +139,9 @@ impl RawConnection {
     }
 
     fn connect_response(&mut self) -> io::Result<Option<ConnectResponse>> {
-        match self.receive(PATIENCE) {
+        match self.receive(WAIT_TIMEOUT) {
             Received::Closed => Ok(None),
-            Received::Silence => Err(io::Error::new(ErrorKind::TimedOut, "no connect response")),
+            Received::TimedOut => Err(io::Error::new(ErrorKind::TimedOut, "no connect response")),
             Received::Frame(frame) => {
                 ConnectResponse::decode(&mut Reader::new(&frame, "ConnectResponse"))
                     .map(Some)
@@ -184,57 +184,57 @@ impl RawConnection {
     /// As [`call`](Self::call).
     pub fn reply_to(&mut self, xid: Xid) -> io::Result<Reply> {
         loop {
-            let reply = match self.receive(PATIENCE) {
+            let reply = match self.receive(WAIT_TIMEOUT) {
                 Received::Frame(frame) => Reply::decode(&frame).map_err(io::Error::other)?,
                 Received::Closed => {
-                    let why = "closed before the reply";
-                    return Err(io::Error::new(ErrorKind::ConnectionReset, why));
+                    let message = "closed before the reply";
+                    return Err(io::Error::new(ErrorKind::ConnectionReset, message));
                 }
-                Received::Silence => return Err(io::Error::new(ErrorKind::TimedOut, "no reply")),
+                Received::TimedOut => return Err(io::Error::new(ErrorKind::TimedOut, "no reply")),
             };
             if reply.header.xid == xid {
                 return Ok(reply);
             }
             if reply.header.xid != Xid::NOTIFICATION {
-                let why = format!("{:?} was asked, {:?} is answered", xid, reply.header);
-                return Err(io::Error::other(why));
+                let message = format!("{:?} was asked, {:?} is answered", xid, reply.header);
+                return Err(io::Error::other(message));
             }
         }
     }
 
     /// Reads what comes next.
-    pub fn receive(&mut self, patience: Duration) -> Received {
-        let deadline = Instant::now() + patience;
+    pub fn receive(&mut self, timeout: Duration) -> Received {
+        let deadline = Instant::now() + timeout;
         loop {
             // Never more than this frame: what follows is for whoever reads the socket next.
-            let whole = match self.partial.first_chunk() {
+            let needed = match self.partial.first_chunk() {
                 None => 4,
                 Some(length) => match u32::from_be_bytes(*length) as usize {
-                    length @ 0..=MAX_FRAME => 4 + length,
+                    length @ 0..=MAX_FRAME_BYTES => 4 + length,
                     // A length that no frame can have is the end of what can be understood.
                     _ => return Received::Closed,
                 },
             };
-            let had = self.partial.len();
-            if had == whole {
+            let filled = self.partial.len();
+            if filled == needed {
                 let frame = std::mem::take(&mut self.partial);
                 return Received::Frame(Bytes::from(frame).slice(4..));
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Received::Silence;
+                return Received::TimedOut;
             }
             if self.stream.set_read_timeout(Some(left)).is_err() {
                 return Received::Closed;
             }
-            self.partial.resize(whole, 0);
-            let read = self.stream.read(&mut self.partial[had..]);
-            self.partial.truncate(had + *read.as_ref().unwrap_or(&0));
+            self.partial.resize(needed, 0);
+            let read = self.stream.read(&mut self.partial[filled..]);
+            self.partial.truncate(filled + *read.as_ref().unwrap_or(&0));
             match read {
                 Ok(0) => return Received::Closed,
                 Ok(_) => {}
                 Err(error) => match error.kind() {
-                    ErrorKind::WouldBlock | ErrorKind::TimedOut => return Received::Silence,
+                    ErrorKind::WouldBlock | ErrorKind::TimedOut => return Received::TimedOut,
                     ErrorKind::Interrupted => {}
                     _ => return Received::Closed,
                 },
@@ -248,10 +248,10 @@ impl RawConnection {
     /// When nothing comes, or something else.
     #[track_caller]
     pub fn reply(&mut self) -> Option<Reply> {
-        match self.receive(PATIENCE) {
+        match self.receive(WAIT_TIMEOUT) {
             Received::Frame(frame) => Some(Reply::decode(&frame).expect("a reply")),
             Received::Closed => None,
-            Received::Silence => panic!("no reply within {PATIENCE:?}"),
+            Received::TimedOut => panic!("no reply within {WAIT_TIMEOUT:?}"),
         }
     }
 
@@ -260,9 +260,9 @@ impl RawConnection {
     /// # Errors
     /// When the socket is broken.
     pub fn is_silent(&self) -> io::Result<bool> {
-        self.stream.set_read_timeout(Some(MOMENT))?;
+        self.stream.set_read_timeout(Some(QUIET_PERIOD))?;
         let peeked = self.stream.peek(&mut [0]);
-        self.stream.set_read_timeout(Some(PATIENCE))?;
+        self.stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
     }
 
@@ -272,16 +272,16 @@ impl RawConnection {
     /// When it does not.
     #[track_caller]
     pub fn expect_closed(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut rest = [0; 4096];
         self.stream
-            .set_read_timeout(Some(PATIENCE))
+            .set_read_timeout(Some(WAIT_TIMEOUT))
             .expect("a socket");
         while Instant::now() < deadline {
             match self.stream.read(&mut rest) {
                 Ok(0) => return,
                 Ok(_) => {}
-                Err(error) if is_end(&error) => return,
+                Err(error) if is_disconnect(&error) => return,
                 Err(error) => panic!("still open: {error}"),
             }
         }
@@ -289,13 +289,13 @@ impl RawConnection {
     }
 
     /// Closes the connection without a word.
-    pub fn hang_up(self) {
+    pub fn close(self) {
         // The peer may have closed it first.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
     #[track_caller]
-    fn answer(&mut self, op: OpCode, body: &impl Encode) -> Reply {
+    fn expect_reply(&mut self, op: OpCode, body: &impl Encode) -> Reply {
         match self.call(op, body) {
             Ok(reply) => reply,
             Err(error) => panic!("{op:?}: {error}"),
@@ -309,7 +309,7 @@ impl RawConnection {
     #[track_caller]
     pub fn create(&mut self, path: &str, data: &[u8], flags: i32) -> ErrorCode {
         let body = create(path, data, flags);
-        self.answer(OpCode::CREATE, &body).header.err
+        self.expect_reply(OpCode::CREATE, &body).header.err
     }
 
     /// Sets the data of a node, whatever its version.
@@ -323,7 +323,7 @@ impl RawConnection {
             data: Some(Bytes::copy_from_slice(data)),
             version: -1,
         };
-        self.answer(OpCode::SET_DATA, &body).header.err
+        self.expect_reply(OpCode::SET_DATA, &body).header.err
     }
 
     /// Deletes a node, whatever its version.
@@ -336,7 +336,7 @@ impl RawConnection {
             path: path.into(),
             version: -1,
         };
-        self.answer(OpCode::DELETE, &body).header.err
+        self.expect_reply(OpCode::DELETE, &body).header.err
     }
 
     /// The data of a node; `None` when there is no such node.
@@ -345,7 +345,7 @@ impl RawConnection {
     /// When the server does not answer, or with another error.
     #[track_caller]
     pub fn get(&mut self, path: &str) -> Option<Bytes> {
-        let reply = self.answer(OpCode::GET_DATA, &read(path, false));
+        let reply = self.expect_reply(OpCode::GET_DATA, &read(path, false));
         match reply.header.err {
             ErrorCode::OK => {
                 let mut reader = Reader::new(&reply.body, "GetDataResponse");
@@ -363,7 +363,9 @@ impl RawConnection {
     /// When the server does not answer.
     #[track_caller]
     pub fn exists(&mut self, path: &str, watch: bool) -> ErrorCode {
-        self.answer(OpCode::EXISTS, &read(path, watch)).header.err
+        self.expect_reply(OpCode::EXISTS, &read(path, watch))
+            .header
+            .err
     }
 
     /// Sends a ping and takes its answer.
@@ -390,7 +392,7 @@ impl Reply {
     }
 }
 
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
@@ -462,7 +464,7 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
 ///
 /// # Panics
 /// If the server keeps dropping the connection.
-pub fn end_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io::Result<()> {
+pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io::Result<()> {
     let try_close = || {
         let mut connection = RawConnection::open(addr)?;
         connection.send_attach(10_000, session_id, passwd)?;
@@ -482,7 +484,7 @@ pub fn end_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io
         result = try_close();
         result
             .as_ref()
-            .map_or_else(|error| !is_end(error), |closed| *closed)
+            .map_or_else(|error| !is_disconnect(error), |closed| *closed)
     });
     result.map(drop)
 }
@@ -492,49 +494,53 @@ pub fn end_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> io
 ///
 /// # Errors
 /// When the server cannot be reached, or does not finish its answer.
-pub fn four_letter(addr: SocketAddr, word: &str) -> io::Result<String> {
-    four_letter_within(addr, word, PATIENCE)
+pub fn four_letter(addr: SocketAddr, command: &str) -> io::Result<String> {
+    four_letter_with_timeout(addr, command, WAIT_TIMEOUT)
 }
 
 /// As [`four_letter`], with another limit for each step.
-fn four_letter_within(addr: SocketAddr, word: &str, limit: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&addr, limit)?;
-    stream.set_read_timeout(Some(limit))?;
-    stream.write_all(word.as_bytes())?;
-    let mut answer = String::new();
-    match stream.read_to_string(&mut answer) {
-        Err(error) if !is_end(&error) => Err(error),
-        _ => Ok(answer),
+fn four_letter_with_timeout(
+    addr: SocketAddr,
+    command: &str,
+    timeout: Duration,
+) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&addr, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(command.as_bytes())?;
+    let mut reply = String::new();
+    match stream.read_to_string(&mut reply) {
+        Err(error) if !is_disconnect(&error) => Err(error),
+        _ => Ok(reply),
     }
 }
 
 /// Whether the server at `addr` serves clients now. One that is starting may accept a connection and never answer, so this does
 /// not wait for long.
 pub(crate) fn is_serving(addr: SocketAddr) -> bool {
-    four_letter_within(addr, "srvr", Duration::from_secs(2))
-        .is_ok_and(|answer| answer.contains("Mode: "))
+    four_letter_with_timeout(addr, "srvr", Duration::from_secs(2))
+        .is_ok_and(|reply| reply.contains("Mode: "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake::Fake;
+    use crate::fake::FakeServer;
     use crate::proxy::{Direction, Proxy};
     use crate::wait::blocking;
 
     #[tokio::test]
-    async fn end_session_does_not_mistake_a_dropped_handshake_for_expiry() {
-        let fake = Fake::start().await;
-        let proxy = Proxy::start(fake.address).await.unwrap();
-        let direct = fake.address;
+    async fn kill_session_retries_after_dropped_handshake() {
+        let fake = FakeServer::start().await;
+        let proxy = Proxy::start(fake.addr).await.unwrap();
+        let direct = fake.addr;
         let (_owner, session) = blocking(move || RawConnection::session(direct, 10_000))
             .await
             .unwrap();
-        proxy.cut_after(Direction::ToClient, 0);
+        proxy.disconnect_after_bytes(Direction::ToClient, 0);
         let addr = proxy.addr();
-        blocking(move || end_session(addr, session.session_id, session.passwd.as_bytes()))
+        blocking(move || kill_session(addr, session.session_id, session.passwd.as_bytes()))
             .await
             .unwrap();
-        assert_eq!(fake.count(OpCode::CLOSE_SESSION), 1);
+        assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), 1);
     }
 }

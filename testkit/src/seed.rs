@@ -1,10 +1,10 @@
 //! The seed of randomised tests.
 
 /// The variable that overrides the seed. `.ci/run soak` sets it to random values.
-const SEED: &str = "ZK_TEST_SEED";
+const SEED_VAR: &str = "ZK_TEST_SEED";
 
 /// The seed that gates changes.
-const DEFAULT: u64 = 1;
+const DEFAULT_SEED: u64 = 1;
 
 /// Returns `ZK_TEST_SEED`, or a fixed seed if it is not set, and prints it so that a failing test
 /// shows how to replay it.
@@ -15,11 +15,11 @@ const DEFAULT: u64 = 1;
 /// # Panics
 /// If the variable is not a `u64`.
 pub fn seed() -> u64 {
-    let seed = std::env::var(SEED).map_or(DEFAULT, |text| {
+    let seed = std::env::var(SEED_VAR).map_or(DEFAULT_SEED, |text| {
         let seed = text.parse();
-        seed.unwrap_or_else(|error| panic!("invalid {SEED}={text}: {error}"))
+        seed.unwrap_or_else(|error| panic!("invalid {SEED_VAR}={text}: {error}"))
     });
-    println!("{SEED}={seed}");
+    println!("{SEED_VAR}={seed}");
     fastrand::seed(seed);
     seed
 }

@@ -39,13 +39,13 @@ impl Certificates {
             IsCa::ExplicitNoCa,
         );
         let local = ["localhost", "127.0.0.1"];
-        let authority = this.issue("authority", ca, &[], None);
-        let by = Some(&authority);
-        this.issue("server", leaf, &local, by);
-        this.issue("client", leaf, &["client.example.com"], by);
-        let elsewhere = this.issue("elsewhere", leaf, &["elsewhere.example.com"], by);
+        let ca_issuer = this.issue("authority", ca, &[], None);
+        let issuer = Some(&ca_issuer);
+        this.issue("server", leaf, &local, issuer);
+        this.issue("client", leaf, &["client.example.com"], issuer);
+        let elsewhere = this.issue("elsewhere", leaf, &["elsewhere.example.com"], issuer);
         this.issue("forged", leaf, &local, Some(&elsewhere));
-        this.issue("localhost", leaf, &["localhost"], by);
+        this.issue("localhost", leaf, &["localhost"], issuer);
         this
     }
 
@@ -85,7 +85,7 @@ impl Certificates {
 
     /// The certificate by which the others are trusted.
     #[must_use]
-    pub fn authority(&self) -> PathBuf {
+    pub fn ca(&self) -> PathBuf {
         self.file("authority.pem")
     }
 
@@ -104,7 +104,7 @@ impl Certificates {
     /// Those of a server with another name. The certificate is `CA:FALSE`, and its serial number
     /// looks like the extension `CA:TRUE`.
     #[must_use]
-    pub fn server_elsewhere(&self) -> PathBuf {
+    pub fn server_wrong_host(&self) -> PathBuf {
         self.file("elsewhere-both.pem")
     }
 
@@ -116,7 +116,7 @@ impl Certificates {
 
     /// Key and certificate of the authority, which some servers have as their own.
     #[must_use]
-    pub fn authority_as_server(&self) -> PathBuf {
+    pub fn ca_as_server(&self) -> PathBuf {
         self.file("authority-both.pem")
     }
 
@@ -137,18 +137,18 @@ impl Certificates {
         let config = ClientConfig::builder_with_provider(provider());
         let config = config.with_safe_default_protocol_versions();
         let config = config.expect("the versions of the provider");
-        let config = config.with_root_certificates(self.trusted());
+        let config = config.with_root_certificates(self.root_store());
         let (chain, key) = chain_and_key(&self.client());
         let config = config.with_client_auth_cert(chain, key);
         config.expect("a certificate and its key")
     }
 
-    fn trusted(&self) -> RootCertStore {
-        let mut trusted = RootCertStore::empty();
-        let authority = CertificateDer::from_pem_file(self.authority());
-        let added = trusted.add(authority.expect("a certificate"));
+    fn root_store(&self) -> RootCertStore {
+        let mut roots = RootCertStore::empty();
+        let ca = CertificateDer::from_pem_file(self.ca());
+        let added = roots.add(ca.expect("a certificate"));
         added.expect("a certificate");
-        trusted
+        roots
     }
 }
 
@@ -168,24 +168,24 @@ fn chain_and_key(file: &Path) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'s
 
 /// Takes connections with TLS from clients that have a certificate, and passes on what they say. Ends when it is dropped.
 #[derive(Debug)]
-pub struct TlsFront {
+pub struct TlsProxy {
     addr: SocketAddr,
-    serving: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
-impl TlsFront {
-    /// Listens in front of `server`, with the certificate and the key in the file `own`.
+impl TlsProxy {
+    /// Listens in front of `server`, with the certificate and the key in the file `key_store`.
     ///
     /// # Panics
     /// When there is no port, or a file is missing.
     ///
     /// # Cancellation
     /// Nothing is left.
-    pub async fn start(certificates: &Certificates, own: &Path, server: SocketAddr) -> Self {
+    pub async fn start(certificates: &Certificates, key_store: &Path, server: SocketAddr) -> Self {
         let provider = provider();
-        let clients = Arc::new(certificates.trusted());
-        let verifier = WebPkiClientVerifier::builder_with_provider(clients, Arc::clone(&provider));
-        let (chain, key) = chain_and_key(own);
+        let roots = Arc::new(certificates.root_store());
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
+        let (chain, key) = chain_and_key(key_store);
         let config = ServerConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions();
         let config = config
@@ -196,7 +196,7 @@ impl TlsFront {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.expect("a port");
         let addr = listener.local_addr().expect("it listens");
-        let serving = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
@@ -207,7 +207,7 @@ impl TlsFront {
                 });
             }
         });
-        Self { addr, serving }
+        Self { addr, task }
     }
 
     /// Where it listens.
@@ -217,8 +217,8 @@ impl TlsFront {
     }
 }
 
-impl Drop for TlsFront {
+impl Drop for TlsProxy {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }

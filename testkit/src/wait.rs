@@ -6,67 +6,70 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 /// Long enough for a loaded two-core machine; a test that needs all of it has failed.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Blocks until `condition` holds.
 ///
 /// # Panics
-/// When it does not within [`PATIENCE`], naming `what`.
+/// When it does not within [`WAIT_TIMEOUT`], naming `what`.
 #[track_caller]
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        pause();
+        assert!(
+            Instant::now() < deadline,
+            "not within {WAIT_TIMEOUT:?}: {what}"
+        );
+        sleep_poll_interval();
     }
 }
 
 /// Waits until `condition` yields a value, on the runtime's clock.
 ///
 /// # Panics
-/// When it does not within `patience`, naming `what`.
+/// When it does not within `timeout`, naming `what`.
 ///
 /// # Cancellation
 /// Nothing is held between two looks at the condition.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     mut condition: impl FnMut() -> F,
 ) -> T {
-    let deadline = tokio::time::Instant::now() + patience;
+    let deadline = tokio::time::Instant::now() + timeout;
     loop {
         if let Some(value) = condition().await {
             return value;
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "not within {patience:?}: {what}"
+            "not within {timeout:?}: {what}"
         );
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Looks until the value has been the same twenty times in a row, and returns it: what was under way has come to rest.
 ///
 /// # Panics
-/// When it goes on changing for [`PATIENCE`], naming `what`.
+/// When it goes on changing for [`WAIT_TIMEOUT`], naming `what`.
 ///
 /// # Cancellation
 /// Nothing is held between two looks.
-pub async fn settled<T: PartialEq>(what: &str, mut look: impl AsyncFnMut() -> T) -> T {
-    const LOOKS: usize = 20;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    let (mut last, mut same) = (look().await, 0);
-    while same < LOOKS {
+pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut() -> T) -> T {
+    const STABLE_SAMPLES: usize = 20;
+    let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+    let (mut last, mut same) = (sample().await, 0);
+    while same < STABLE_SAMPLES {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "not the same for a while within {PATIENCE:?}: {what}"
+            "not the same for a while within {WAIT_TIMEOUT:?}: {what}"
         );
-        tokio::time::sleep(POLL).await;
-        let now = look().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = sample().await;
         same = if now == last { same + 1 } else { 0 };
         last = now;
     }
@@ -76,14 +79,14 @@ pub async fn settled<T: PartialEq>(what: &str, mut look: impl AsyncFnMut() -> T)
 /// The output of `future`, on the runtime's clock.
 ///
 /// # Panics
-/// When it is not ready within [`PATIENCE`].
+/// When it is not ready within [`WAIT_TIMEOUT`].
 ///
 /// # Cancellation
 /// `future` is dropped.
-pub async fn soon<T>(future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("a future is not ready within {PATIENCE:?}"),
+        Err(_) => panic!("a future is not ready within {WAIT_TIMEOUT:?}"),
     }
 }
 
@@ -105,6 +108,6 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     clippy::disallowed_methods,
     reason = "the pause between two looks at a condition that has a deadline"
 )]
-pub(crate) fn pause() {
-    std::thread::sleep(POLL);
+pub(crate) fn sleep_poll_interval() {
+    std::thread::sleep(POLL_INTERVAL);
 }

@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::raw::{end_session, four_letter};
+use testkit::raw::{four_letter, kill_session};
 use testkit::wait::blocking;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use zk_client::{Client, ClientBuilder};
 
 use crate::embedded;
-use crate::simulated::Simulated;
+use crate::simulated::SimulatedServer;
 use crate::target::{self, Target};
 
 /// A server for a test.
 #[derive(Debug, Clone)]
 pub enum Backend {
     /// Our engine, on tokio's paused clock.
-    Simulated(Simulated),
+    Simulated(SimulatedServer),
     /// A server with sockets, on the system clock.
     Real {
         /// The server or ensemble.
@@ -41,7 +41,9 @@ impl Backend {
     pub async fn start(options: Options) -> Self {
         match Self::simulated(&options) {
             Some(simulated) => simulated,
-            None => Self::real(Arc::new(Target::launch(options).await.expect("a server"))),
+            None => Self::real(Arc::new(
+                Target::start_async(options).await.expect("a server"),
+            )),
         }
     }
 
@@ -56,10 +58,13 @@ impl Backend {
         if target::is_selected() || flavor != RuntimeFlavor::CurrentThread {
             return None;
         }
-        testkit::log::show();
+        testkit::log::init_from_env();
         pause_clock();
-        let config = embedded::read(options, Path::new("/in-memory")).expect("valid options");
-        Some(Self::Simulated(Simulated::with_config((&config).into())))
+        let config =
+            embedded::parse_config(options, Path::new("/in-memory")).expect("valid options");
+        Some(Self::Simulated(SimulatedServer::with_config(
+            (&config).into(),
+        )))
     }
 
     /// Wraps a running server.
@@ -123,17 +128,17 @@ impl Backend {
         }
     }
 
-    /// Closes a client's session from another connection; see [`end_session`].
+    /// Closes a client's session from another connection; see [`kill_session`].
     ///
     /// # Panics
     /// If the client has no session, or the server is unreachable.
     pub async fn kill_session(&self, client: &Client) {
         let (session_id, password) = client.session_credentials().expect("a session");
         let addrs = match self {
-            Self::Simulated(server) => return server.end_session(session_id, &password),
+            Self::Simulated(server) => return server.kill_session(session_id, &password),
             Self::Real { target, .. } => target.addrs(),
         };
-        let ended = blocking(move || {
+        let killed = blocking(move || {
             // Use the client's member, so that it loses its connection before it can see its
             // ephemeral nodes disappear.
             let sid = format!("sid=0x{:x},", session_id.0);
@@ -141,9 +146,9 @@ impl Backend {
                 four_letter(*addr, "cons").is_ok_and(|connections| connections.contains(&sid))
             };
             let member = addrs.iter().copied().find(has_session);
-            end_session(member.unwrap_or(addrs[0]), session_id, password.as_bytes())
+            kill_session(member.unwrap_or(addrs[0]), session_id, password.as_bytes())
         });
-        ended.await.expect("the session is closed");
+        killed.await.expect("the session is closed");
     }
 
     /// Returns the number of watches that `wchp` lists for paths with this prefix, on all members.

@@ -23,7 +23,7 @@ enum State {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
     /// A start failed; there is nothing to start again.
-    Lost,
+    Failed,
 }
 
 impl Server {
@@ -32,8 +32,8 @@ impl Server {
     /// # Errors
     /// When a setting is refused or only warned about, or the server does not start.
     pub fn start(options: &Options, directory: &Path) -> Result<Self, String> {
-        let config = read(options, &directory.join("data"))?;
-        let server = drive(async { ZkServerBuilder::from_config(config).start().await })?;
+        let config = parse_config(options, &directory.join("data"))?;
+        let server = block_on(async { ZkServerBuilder::from_config(config).start().await })?;
         let server = server.map_err(|error| error.to_string())?;
         let addr = server.addr().ok_or("the server has no port")?;
         Ok(Self {
@@ -53,7 +53,7 @@ impl Server {
     pub fn server(&self) -> Option<&ZkServer> {
         match &self.state {
             State::Running(server) => Some(server),
-            State::Stopped(_) | State::Lost => None,
+            State::Stopped(_) | State::Failed => None,
         }
     }
 
@@ -62,9 +62,9 @@ impl Server {
     /// # Errors
     /// When there is no thread to be had.
     pub fn kill(&mut self) -> Result<(), String> {
-        match std::mem::replace(&mut self.state, State::Lost) {
+        match std::mem::replace(&mut self.state, State::Failed) {
             State::Running(server) => {
-                self.state = State::Stopped(Box::new(drive(async { server.crash().await })?));
+                self.state = State::Stopped(Box::new(block_on(async { server.crash().await })?));
             }
             other => self.state = other,
         }
@@ -75,20 +75,20 @@ impl Server {
     ///
     /// # Errors
     /// When it does not start.
-    pub fn start_again(&mut self) -> Result<(), String> {
+    pub fn restart(&mut self) -> Result<(), String> {
         self.kill()?;
-        let State::Stopped(stopped) = std::mem::replace(&mut self.state, State::Lost) else {
+        let State::Stopped(stopped) = std::mem::replace(&mut self.state, State::Failed) else {
             return Err("an earlier start failed".to_owned());
         };
         let server =
-            drive(async { stopped.restart().await })?.map_err(|error| error.to_string())?;
+            block_on(async { stopped.restart().await })?.map_err(|error| error.to_string())?;
         self.state = State::Running(server);
         Ok(())
     }
 }
 
 /// The settings of a test as our server reads them.
-pub(crate) fn read(options: &Options, data: &Path) -> Result<ServerConfig, String> {
+pub(crate) fn parse_config(options: &Options, data: &Path) -> Result<ServerConfig, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort=0\n",
         data.display()
@@ -96,26 +96,26 @@ pub(crate) fn read(options: &Options, data: &Path) -> Result<ServerConfig, Strin
     for (key, value) in options.iter() {
         text.push_str(&format!("{key}={value}\n"));
     }
-    let reading = zoo_cfg::parse(&text);
-    if !reading.warnings.is_empty() {
+    let parsed = zoo_cfg::parse(&text);
+    if !parsed.warnings.is_empty() {
         return Err(format!(
             "settings of a test that the server does not take: {:?}",
-            reading.warnings
+            parsed.warnings
         ));
     }
-    reading.config.map_err(|error| error.to_string())
+    parsed.config.map_err(|error| error.to_string())
 }
 
 /// Runs a future to its end on a thread and a runtime of its own.
-pub(crate) fn drive<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, String> {
+pub(crate) fn block_on<T: Send>(future: impl Future<Output = T> + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
-        let driven = scope.spawn(|| {
+        let thread = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build();
-            runtime.map(|runtime| runtime.block_on(work))
+            runtime.map(|runtime| runtime.block_on(future))
         });
-        match driven.join() {
+        match thread.join() {
             Ok(result) => result.map_err(|error| format!("no runtime: {error}")),
             Err(_) => Err("the server's start panicked".to_owned()),
         }

@@ -5,25 +5,25 @@ use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use testkit::raw::{self, RawConnection};
-use testkit::wait::{PATIENCE, blocking, eventually};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
 use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, SetDataRequest};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-use crate::mixed::{Kind, Mixed};
+use crate::mixed::{Kind, MixedEnsemble};
 
-const TIMEOUT_MS: i32 = 20_000;
+const SESSION_TIMEOUT_MS: i32 = 20_000;
 
-fn addr(ensemble: &Mixed, member: usize) -> SocketAddr {
+fn addr(ensemble: &MixedEnsemble, member: usize) -> SocketAddr {
     ensemble.addr(member).parse().expect("a socket address")
 }
 
 /// Attaches `session` to a member.
 async fn attach(addr: SocketAddr, session: &ConnectResponse) -> RawConnection {
-    eventually("the session attaches", PATIENCE, || {
+    eventually("the session attaches", WAIT_TIMEOUT, || {
         let (id, password) = (session.session_id, session.passwd.clone());
         blocking(move || {
             let mut connection = RawConnection::open(addr).ok()?;
-            let attached = connection.attach(TIMEOUT_MS, id, password.as_bytes());
+            let attached = connection.attach(SESSION_TIMEOUT_MS, id, password.as_bytes());
             attached.ok()?.map(|_| connection)
         })
     })
@@ -43,10 +43,11 @@ fn set_data<'a>(path: &'a str, data: &[u8]) -> SetDataRequest<'a> {
 ///
 /// # Panics
 /// If that write commits.
-pub async fn delayed_write_after_leader_change(ensemble: &mut Mixed) {
+pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
     let (mut old, session) = blocking(move || {
-        let (mut old, session) = RawConnection::session(first, TIMEOUT_MS).expect("a session");
+        let (mut old, session) =
+            RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
         assert_eq!(old.create("/moved", b"", 0), ErrorCode::OK);
         (old, session)
     })
@@ -55,7 +56,7 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut Mixed) {
     blocking(move || assert_eq!(new.set("/moved", b"new"), ErrorCode::OK)).await;
 
     ensemble.kill(2).await;
-    eventually("a new leader", PATIENCE, async || {
+    eventually("a new leader", WAIT_TIMEOUT, async || {
         let modes = [ensemble.mode(0).await?, ensemble.mode(1).await?];
         modes.contains(&"leader".to_owned()).then_some(())
     })
@@ -63,7 +64,7 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut Mixed) {
     let data = blocking(move || {
         let reply = old.call(OpCode::SET_DATA, &set_data("/moved", b"old"));
         assert!(!reply.is_ok_and(|reply| reply.header.err == ErrorCode::OK));
-        let (mut reader, _) = RawConnection::session(first, TIMEOUT_MS).expect("a session");
+        let (mut reader, _) = RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
         reader.get("/moved")
     });
     assert_eq!(data.await.as_deref(), Some(&b"new"[..]));
@@ -74,22 +75,26 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut Mixed) {
 ///
 /// # Panics
 /// If the node appears after that check.
-pub async fn reconnect_with_a_write_in_flight(ensemble: &Mixed, to: usize) {
+pub async fn reconnect_with_write_in_flight(ensemble: &MixedEnsemble, to: usize) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
     for round in 0..10 {
         let path = format!("/in-flight-{to}-{round}");
-        let open = move || RawConnection::session(first, TIMEOUT_MS).expect("a session");
+        let open = move || RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
         let (mut old, session) = blocking(open).await;
         // The leader then finds the create and the revalidation back to back.
-        ensemble.freeze(2, true);
+        ensemble.set_paused(2, true);
         old.send(OpCode::CREATE, &raw::create(&path, b"", 0))
             .expect("an open connection");
         let mut new = RawConnection::open(second).expect("a connection");
-        new.send_attach(TIMEOUT_MS, session.session_id, session.passwd.as_bytes())
-            .expect("an open connection");
-        ensemble.freeze(2, false);
+        new.send_attach(
+            SESSION_TIMEOUT_MS,
+            session.session_id,
+            session.passwd.as_bytes(),
+        )
+        .expect("an open connection");
+        ensemble.set_paused(2, false);
         blocking(move || {
-            let attached = new.attached().expect("a connect response");
+            let attached = new.recv_attach().expect("a connect response");
             assert!(attached.is_some(), "the session is alive");
             let before = new.exists(&path, false);
             assert_eq!(new.set("/", b""), ErrorCode::OK);
@@ -103,7 +108,8 @@ pub async fn reconnect_with_a_write_in_flight(ensemble: &Mixed, to: usize) {
 async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zxid) {
     let path = path.to_owned();
     blocking(move || {
-        let (mut old, session) = RawConnection::session(addr, TIMEOUT_MS).expect("a session");
+        let (mut old, session) =
+            RawConnection::session(addr, SESSION_TIMEOUT_MS).expect("a session");
         let reply = old.call(OpCode::CREATE, &raw::create(&path, b"", 0));
         (session, reply.expect("a reply").header.zxid)
     })
@@ -114,7 +120,7 @@ async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zx
 fn pipelined(session: &ConnectResponse, seen: Zxid, path: &str, data: &[u8]) -> BytesMut {
     let mut bytes = raw::frame(&ConnectRequest {
         last_zxid_seen: seen,
-        timeout: TIMEOUT_MS,
+        timeout: SESSION_TIMEOUT_MS,
         session_id: session.session_id,
         passwd: session.passwd.clone(),
         ..ConnectRequest::default()
@@ -132,7 +138,7 @@ fn open_and_send(addr: SocketAddr, bytes: &[u8]) -> RawConnection {
 
 /// Waits for the connect response, sends the rest of the write, and returns its reply.
 fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
-    let attached = connection.attached().expect("a connect response");
+    let attached = connection.recv_attach().expect("a connect response");
     assert!(attached.is_some(), "the session is alive");
     connection.send_bytes(rest).expect("an open connection");
     connection.reply_to(Xid(1)).expect("a reply").header
@@ -143,7 +149,7 @@ fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
 ///
 /// # Panics
 /// If the pipelined write commits, or a client that keeps pipelining cannot reconnect.
-pub async fn delayed_handshake_with_a_pipelined_write(ensemble: &Mixed, to: usize) {
+pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to: usize) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
     // The end of the large write arrives only after the connect response.
     for (size, late) in [(3, 0), (500_000, 1000)] {
@@ -162,7 +168,8 @@ pub async fn delayed_handshake_with_a_pipelined_write(ensemble: &Mixed, to: usiz
             let (rejected, mut stale) = reconnect(seen, b'o');
             assert_eq!(rejected.err, ErrorCode::CONNECTION_LOSS);
             stale.expect_closed();
-            let (mut reader, _) = RawConnection::session(first, TIMEOUT_MS).expect("a session");
+            let (mut reader, _) =
+                RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
             assert_eq!(reader.get(&path).as_deref(), Some(&b"new"[..]));
             assert_eq!(reconnect(rejected.zxid, b'r').0.err, ErrorCode::OK);
         })
@@ -174,7 +181,7 @@ pub async fn delayed_handshake_with_a_pipelined_write(ensemble: &Mixed, to: usiz
 ///
 /// # Panics
 /// If its pipelined write commits.
-pub async fn delayed_handshake_after_a_snapshot(ensemble: &mut Mixed) {
+pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
     let (session, seen) = session_with_node(first, "/snap").await;
     ensemble.kill(0).await;
@@ -185,8 +192,8 @@ pub async fn delayed_handshake_after_a_snapshot(ensemble: &mut Mixed) {
         (0..700).for_each(|_| assert_eq!(new.set("/snap", &[7; 16_000]), ErrorCode::OK));
     })
     .await;
-    ensemble.run(0, Kind::Ours).await;
-    let leader = addr(ensemble, ensemble.until_all_serve().await);
+    ensemble.start_member(0, Kind::Ours).await;
+    let leader = addr(ensemble, ensemble.wait_all_serving().await);
     let metrics = blocking(move || raw::four_letter(leader, "mntr").expect("a reply")).await;
     assert!(!metrics.contains("zk_snap_count\t0\n"), "{metrics}");
     let bytes = pipelined(&session, seen, "/snap", b"old");
@@ -199,7 +206,7 @@ pub async fn delayed_handshake_after_a_snapshot(ensemble: &mut Mixed) {
 ///
 /// # Panics
 /// If that write commits.
-pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &Mixed) {
+pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble) {
     let first = addr(ensemble, 0);
     let (session, seen) = session_with_node(first, "/overtaken").await;
     let bytes = pipelined(&session, seen, "/overtaken", b"old");
@@ -207,14 +214,14 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &Mixed) {
     let (handshake, write) = bytes.split_at(4 + length as usize);
     let revalidations = async |count: u32| {
         let line = format!("zk_connection_revalidate_count\t{count}\n");
-        eventually("the member reads the handshake", PATIENCE, async || {
+        eventually("the member reads the handshake", WAIT_TIMEOUT, async || {
             let reply = blocking(move || raw::four_letter(first, "mntr")).await;
             reply.ok()?.contains(&line).then_some(())
         })
         .await;
     };
 
-    ensemble.freeze(2, true);
+    ensemble.set_paused(2, true);
     let _current = open_and_send(first, handshake);
     revalidations(1).await;
     let mut stale = open_and_send(first, handshake);
@@ -222,7 +229,7 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &Mixed) {
     stale.send_bytes(&write[..8]).expect("an open connection");
     // The member's single poller reads those bytes before it replies here.
     revalidations(2).await;
-    ensemble.freeze(2, false);
+    ensemble.set_paused(2, false);
     let rest = write[8..].to_vec();
     let reply = blocking(move || finish_write(&mut stale, &rest)).await;
     assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);

@@ -15,7 +15,7 @@ use testkit::wait::{blocking, eventually};
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 
 /// How long members may take until they serve. Some are Java processes, which start at the same time.
-const START: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Whose program a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Kind {
 
 /// A [`Cluster`] whose members can also run inside the test's process.
 #[derive(Debug)]
-pub struct Mixed {
+pub struct MixedEnsemble {
     cluster: Cluster,
     /// The members that currently run as [`Kind::Ours`], by index.
     embedded: Vec<Option<ZkServer>>,
@@ -41,7 +41,7 @@ pub struct Mixed {
     _directory: TempDir,
 }
 
-impl Mixed {
+impl MixedEnsemble {
     /// Prepares voters and observers without starting them. `settings` holds extra `zoo.cfg` lines,
     /// and `apache` is needed for [`Kind::Apache`].
     ///
@@ -92,10 +92,10 @@ impl Mixed {
     /// Silently partitions one member from the others, or with `None` heals the partition.
     pub fn isolate(&self, member: Option<usize>) {
         for (ends, proxy) in &self.proxies {
-            let is_cut = member.is_some_and(|member| ends.contains(&member));
-            proxy.silence(is_cut);
+            let is_partitioned = member.is_some_and(|member| ends.contains(&member));
+            proxy.blackhole(is_partitioned);
             // New connections fail, as in a real partition.
-            proxy.refuse(is_cut);
+            proxy.refuse(is_partitioned);
         }
     }
 
@@ -121,18 +121,18 @@ impl Mixed {
         let ours = std::iter::repeat_n(&Kind::Ours, observers);
         for (member, kind) in kinds.iter().chain(ours).enumerate() {
             // All begin with nothing, and none of them has lost it: so members of ours need not wait until the others have said that.
-            std::fs::write(mixed.data(member).join("initialize"), "").expect("a file");
-            mixed.run(member, *kind).await;
+            std::fs::write(mixed.data_dir(member).join("initialize"), "").expect("a file");
+            mixed.start_member(member, *kind).await;
         }
         // Whoever was quick may have elected each other. Of two with the same history the greater number wins.
         loop {
-            let leader = mixed.until_all_serve().await;
+            let leader = mixed.wait_all_serving().await;
             if leader + 1 == kinds.len() {
                 return mixed;
             }
             mixed.kill(leader).await;
-            mixed.until_all_serve().await;
-            mixed.run(leader, kinds[leader]).await;
+            mixed.wait_all_serving().await;
+            mixed.start_member(leader, kinds[leader]).await;
         }
     }
 
@@ -148,7 +148,7 @@ impl Mixed {
 
     /// Where learners and voters connect to a member.
     #[must_use]
-    pub fn peer_ports(&self, member: usize) -> [SocketAddr; 2] {
+    pub fn peer_addrs(&self, member: usize) -> [SocketAddr; 2] {
         self.cluster.peer_addrs(member)
     }
 
@@ -160,13 +160,13 @@ impl Mixed {
 
     /// Where clients of all members connect.
     #[must_use]
-    pub fn addrs(&self) -> String {
+    pub fn connect_string(&self) -> String {
         self.cluster.connect_string()
     }
 
     /// Where a member has its files.
     #[must_use]
-    pub fn data(&self, member: usize) -> PathBuf {
+    pub fn data_dir(&self, member: usize) -> PathBuf {
         self.cluster.members[member].data_dir()
     }
 
@@ -174,7 +174,7 @@ impl Mixed {
     ///
     /// # Panics
     /// When it does not start.
-    pub async fn run(&mut self, member: usize, kind: Kind) {
+    pub async fn start_member(&mut self, member: usize, kind: Kind) {
         let server = &mut self.cluster.members[member];
         let program = match kind {
             Kind::Apache => self.apache.clone().expect("a distribution was passed"),
@@ -203,10 +203,10 @@ impl Mixed {
     ///
     /// # Panics
     /// When none runs there.
-    pub fn freeze(&self, member: usize, frozen: bool) {
-        match (&self.embedded[member], frozen) {
-            (Some(server), true) => drop(server.freeze()),
-            (Some(server), false) => server.thaw(),
+    pub fn set_paused(&self, member: usize, paused: bool) {
+        match (&self.embedded[member], paused) {
+            (Some(server), true) => drop(server.pause()),
+            (Some(server), false) => server.resume(),
             (None, true) => self.cluster.members[member].pause(),
             (None, false) => self.cluster.members[member].resume(),
         }
@@ -227,7 +227,7 @@ impl Mixed {
     /// When they cannot be read.
     #[must_use]
     pub fn has_written(&self, member: usize, bytes: &[u8]) -> bool {
-        let files = std::fs::read_dir(self.data(member).join("version-2")).expect("files");
+        let files = std::fs::read_dir(self.data_dir(member).join("version-2")).expect("files");
         files.flatten().any(|file| {
             let written = std::fs::read(file.path()).unwrap_or_default();
             written.windows(bytes.len()).any(|window| window == bytes)
@@ -239,14 +239,14 @@ impl Mixed {
     /// # Panics
     /// When it cannot be removed.
     pub fn wipe(&self, member: usize) {
-        std::fs::remove_dir_all(self.data(member).join("version-2")).expect("files");
+        std::fs::remove_dir_all(self.data_dir(member).join("version-2")).expect("files");
     }
 
     /// What a member says that it is, if it serves.
     pub async fn mode(&self, member: usize) -> Option<String> {
         let addr = self.cluster.members[member].addr();
-        let answer = blocking(move || four_letter(addr, "srvr")).await.ok()?;
-        let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
+        let reply = blocking(move || four_letter(addr, "srvr")).await.ok()?;
+        let mode = reply.lines().find_map(|line| line.strip_prefix("Mode: "));
         mode.map(str::to_owned)
     }
 
@@ -254,13 +254,13 @@ impl Mixed {
     ///
     /// # Panics
     /// When that takes too long.
-    pub async fn until_all_serve(&self) -> usize {
-        eventually("all members serve", START, async || {
+    pub async fn wait_all_serving(&self) -> usize {
+        eventually("all members serve", START_TIMEOUT, async || {
             let mut leader = None;
-            for (at, server) in self.cluster.members.iter().enumerate() {
-                let is_running = server.pid().is_some() || self.embedded[at].is_some();
-                if is_running && self.mode(at).await? == "leader" {
-                    leader = Some(at);
+            for (member, server) in self.cluster.members.iter().enumerate() {
+                let is_running = server.pid().is_some() || self.embedded[member].is_some();
+                if is_running && self.mode(member).await? == "leader" {
+                    leader = Some(member);
                 }
             }
             leader

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use testkit::apache::Distribution;
-use testkit::wait::{PATIENCE, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::Client;
 use zk_recipes::{Error, GuardWatcher, InterProcessMutex};
 
-use crate::mixed::{Kind, Mixed};
+use crate::mixed::{Kind, MixedEnsemble};
 
 async fn connect(hosts: String, timeout: Duration) -> Client {
     let builder = Client::builder(hosts).expect("valid hosts");
@@ -19,7 +19,7 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
 /// Acquires a lock and works under it forever.
 async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
     let mutex = InterProcessMutex::new(client, path).expect("a valid path");
-    let guard = soon(mutex.acquire()).await.expect("the lock");
+    let guard = with_timeout(mutex.acquire()).await.expect("the lock");
     let watcher = guard.watcher();
     let work = async move { guard.run(std::future::pending()).await };
     (watcher, tokio::spawn(work))
@@ -37,14 +37,14 @@ pub async fn isolated_holders_stop_in_time(
 ) {
     let (init, sync) = (8_000 / tick_ms, 4_000 / tick_ms);
     let settings = format!("tickTime={tick_ms}\ninitLimit={init}\nsyncLimit={sync}\n");
-    let mut ensemble = Mixed::prepare(&settings, apache, 3, 1);
+    let mut ensemble = MixedEnsemble::prepare(&settings, apache, 3, 1);
     ensemble.route_through_proxies().await;
     for member in 0..4 {
-        ensemble.run(member, kind).await;
+        ensemble.start_member(member, kind).await;
     }
     let tick = Duration::from_millis(tick_ms.into());
     for role in ["follower", "observer", "leader"] {
-        let leader = ensemble.until_all_serve().await;
+        let leader = ensemble.wait_all_serving().await;
         let isolated = match role {
             "follower" => (leader + 1) % 3,
             "observer" => 3,
@@ -69,7 +69,7 @@ pub async fn isolated_holders_stop_in_time(
         println!("isolating the {role} at tickTime={tick_ms}");
         let isolated_at = Instant::now();
         ensemble.isolate(Some(isolated));
-        soon(contenders.join_all()).await;
+        with_timeout(contenders.join_all()).await;
         println!("all locks moved after {:?}", isolated_at.elapsed());
         ensemble.isolate(None);
     }
@@ -79,25 +79,25 @@ pub async fn isolated_holders_stop_in_time(
 ///
 /// # Panics
 /// If the restart stops the work, or the lost quorum does not.
-pub async fn work_survives_restarts_but_not_a_lost_quorum(
+pub async fn work_survives_rolling_restart_but_not_quorum_loss(
     apache: Option<&Distribution>,
     kind: Kind,
 ) {
-    let mut ensemble = Mixed::start(apache, &[kind; 3], 0).await;
-    let client = connect(ensemble.addrs(), Duration::from_secs(20)).await;
+    let mut ensemble = MixedEnsemble::start(apache, &[kind; 3], 0).await;
+    let client = connect(ensemble.connect_string(), Duration::from_secs(20)).await;
     let (_, work) = hold(&client, "/lock").await;
     outlive_first_deadline(&client).await;
     for member in 0..3 {
         ensemble.kill(member).await;
-        ensemble.until_all_serve().await;
-        ensemble.run(member, kind).await;
-        ensemble.until_all_serve().await;
+        ensemble.wait_all_serving().await;
+        ensemble.start_member(member, kind).await;
+        ensemble.wait_all_serving().await;
     }
     assert!(!work.is_finished(), "a rolling restart stopped the work");
 
     ensemble.kill(0).await;
     ensemble.kill(1).await;
-    let stopped = soon(work).await.expect("the task does not panic");
+    let stopped = with_timeout(work).await.expect("the task does not panic");
     assert!(stopped.is_err_and(|error| error.is_in_doubt()));
 }
 
@@ -106,7 +106,7 @@ async fn outlive_first_deadline(client: &Client) {
     let first = Instant::now() + client.safe_for();
     // Far more than the time between reading the two clocks, and less than any extension.
     let margin = client.session_timeout() / 8;
-    eventually("the deadline moves or passes", PATIENCE, async || {
+    eventually("the deadline moves or passes", WAIT_TIMEOUT, async || {
         let (now, left) = (Instant::now(), client.safe_for());
         (left.is_zero() || now + left > first + margin).then_some(())
     })

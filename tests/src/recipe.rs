@@ -1,25 +1,25 @@
 //! What a recipe must be able to do so that the tests that all recipes share can check it: take something, and say who is in the
-//! queue. Each recipe with a queue implements [`Queueing`] here, for the tests of `chosen_server/queueing.rs`, and [`OneAtATime`] if
-//! one client holds at a time, for those of `chosen_server/one_at_a_time.rs`. Those that hand out guards are also [`Guarded`].
+//! queue. Each recipe with a queue implements [`LockRecipe`] here, for the tests of `conformance/queueing.rs`, and [`ExclusiveRecipe`] if
+//! one client holds at a time, for those of `conformance/one_at_a_time.rs`. Those that hand out guards are also [`TimedRecipe`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use testkit::wait::{PATIENCE, eventually};
+use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use zk_client::{Client, SessionId};
 use zk_recipes::{
-    Error, FencingToken, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
+    Contenders, Error, FencingToken, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
     InterProcessReadWriteLock, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LeaderLatch,
-    LeaderSelector, Participant, Queues, ReadLock,
+    LeaderSelector, Participant, ReadLock,
 };
 
-use crate::recipe_fixture::{RecipeFixture, stat_now};
+use crate::recipe_fixture::{RecipeFixture, synced_stat};
 
 /// A recipe whose clients queue for something that they hold then.
-pub trait Queueing: Clone + Send + Sync + 'static {
+pub trait LockRecipe: Clone + Send + Sync + 'static {
     /// What is held.
     type Held: Held;
 
@@ -31,7 +31,7 @@ pub trait Queueing: Clone + Send + Sync + 'static {
     fn on(client: &Client, path: &str) -> Self;
 
     /// Waits for as long as it takes.
-    fn take(&self) -> impl Future<Output = Result<Self::Held, Error>> + Send;
+    fn acquire(&self) -> impl Future<Output = Result<Self::Held, Error>> + Send;
 
     /// All who hold or wait, first come first.
     fn participants(&self) -> impl Future<Output = Result<Vec<Participant>, Error>> + Send;
@@ -65,10 +65,10 @@ pub trait Held: Send + Sync + 'static {
     }
 
     /// Asserts that the server has the node of this session.
-    fn is_seen(&self, client: &Client) -> impl Future<Output = ()> + Send {
+    fn assert_node_exists(&self, client: &Client) -> impl Future<Output = ()> + Send {
         let (client, held) = (client.clone(), self.watcher());
         async move {
-            let node = stat_now(&client, held.path()).await.expect("a node");
+            let node = synced_stat(&client, held.path()).await.expect("a node");
             assert_eq!(node.ephemeral_owner, held.session_id());
         }
     }
@@ -85,42 +85,45 @@ impl Held for Guard {
 }
 
 /// A recipe that hands out guards, and that can be told how long to wait.
-pub trait Guarded: Queueing<Held = Guard> {
+pub trait TimedRecipe: LockRecipe<Held = Guard> {
     /// Waits for a limited time.
-    fn take_within(
+    fn acquire_timeout(
         &self,
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 
     /// Does not wait for others.
-    fn take_at_once(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
+    fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 }
 
 /// A recipe that lets one client hold at a time, first come first served.
-pub trait OneAtATime: Queueing {}
+pub trait ExclusiveRecipe: LockRecipe {}
 
 /// The sessions of all who hold or wait, first come first.
 ///
 /// # Panics
 /// When the server cannot be asked.
-pub async fn line(recipe: &impl Queueing) -> Vec<SessionId> {
+pub async fn contender_sessions(recipe: &impl LockRecipe) -> Vec<SessionId> {
     let participants = recipe.participants().await.expect("an answer").into_iter();
     participants
         .map(|participant| participant.session)
         .collect()
 }
 
-/// As [`line()`], with everything that was done before, also by clients of other members of an ensemble.
+/// As [`contender_sessions()`], with everything that was done before, also by clients of other members of an ensemble.
 ///
 /// # Panics
 /// When the server cannot be asked.
-pub async fn line_now<R: Queueing>(client: &Client, path: &str) -> Vec<SessionId> {
+pub async fn synced_contender_sessions<R: LockRecipe>(
+    client: &Client,
+    path: &str,
+) -> Vec<SessionId> {
     client.sync(path).await.expect("an answer");
-    line(&R::on(client, path)).await
+    contender_sessions(&R::on(client, path)).await
 }
 
 /// The server, and a path of this recipe and test.
-pub async fn fixture<R: Queueing>(test: &str) -> RecipeFixture {
+pub async fn fixture<R: LockRecipe>(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("{}-{test}", R::NAME)).await
 }
 
@@ -128,44 +131,52 @@ pub async fn fixture<R: Queueing>(test: &str) -> RecipeFixture {
 ///
 /// # Panics
 /// When there is none in time.
-pub async fn queued<R: Queueing>(
+pub async fn spawn_contender<R: LockRecipe>(
     client: &Client,
     path: &str,
 ) -> JoinHandle<Result<R::Held, Error>> {
-    let before = line_now::<R>(client, path).await.len();
+    let before = synced_contender_sessions::<R>(client, path).await.len();
     let recipe = R::on(client, path);
-    let waiting = tokio::spawn(async move { recipe.take().await });
-    eventually("a place in the queue", PATIENCE, async || {
-        (line_now::<R>(client, path).await.len() > before).then_some(())
+    let task = tokio::spawn(async move { recipe.acquire().await });
+    eventually("a place in the queue", WAIT_TIMEOUT, async || {
+        (synced_contender_sessions::<R>(client, path).await.len() > before).then_some(())
     })
     .await;
-    waiting
+    task
 }
 
 /// How many nodes the recipe has on a path.
 ///
 /// # Panics
 /// When the server cannot be asked.
-pub async fn nodes<R: Queueing>(client: &Client, path: &str) -> usize {
-    let mut nodes = 0;
+pub async fn node_count<R: LockRecipe>(client: &Client, path: &str) -> usize {
+    let mut count = 0;
     client.sync(path).await.expect("an answer");
     for parent in R::parents(path) {
         match client.get_children(&parent).await {
-            Ok(children) => nodes += children.names.len(),
+            Ok(children) => count += children.names.len(),
             Err(error) if error.is_no_node() => {}
             Err(error) => panic!("{error}"),
         }
     }
-    nodes
+    count
 }
 
 /// Waits until so many hold or wait.
 ///
 /// # Panics
 /// When they do not in time.
-pub async fn until_line<R: Queueing>(fixture: &RecipeFixture, client: &Client, count: usize) {
-    eventually(&format!("{count} in the queue"), PATIENCE, async || {
-        (line_now::<R>(client, &fixture.path).await.len() == count).then_some(())
+pub async fn wait_contenders<R: LockRecipe>(
+    fixture: &RecipeFixture,
+    client: &Client,
+    count: usize,
+) {
+    eventually(&format!("{count} in the queue"), WAIT_TIMEOUT, async || {
+        (synced_contender_sessions::<R>(client, &fixture.path)
+            .await
+            .len()
+            == count)
+            .then_some(())
     })
     .await;
 }
@@ -174,29 +185,29 @@ pub async fn until_line<R: Queueing>(fixture: &RecipeFixture, client: &Client, c
 ///
 /// # Panics
 /// When something is left.
-pub async fn until_clean<R: Queueing>(fixture: &RecipeFixture, client: &Client) {
-    eventually("no nodes and no watches", PATIENCE, async || {
-        (nodes::<R>(client, &fixture.path).await == 0 && fixture.watches().await == 0).then_some(())
+pub async fn wait_clean<R: LockRecipe>(fixture: &RecipeFixture, client: &Client) {
+    eventually("no nodes and no watches", WAIT_TIMEOUT, async || {
+        (node_count::<R>(client, &fixture.path).await == 0 && fixture.watches().await == 0)
+            .then_some(())
     })
     .await;
 }
 
-impl OneAtATime for InterProcessMultiLock {}
+impl ExclusiveRecipe for InterProcessMultiLock {}
 
 /// Two mutexes as one lock. Those who wait are in the queue of the first.
-impl Queueing for InterProcessMultiLock {
+impl LockRecipe for InterProcessMultiLock {
     type Held = Guard;
     const NAME: &'static str = "multi-lock";
 
     fn on(client: &Client, path: &str) -> Self {
-        let [first, second] = ["first", "second"].map(|below| {
-            InterProcessMutex::new(client, format!("{path}/{below}")).expect("a path")
-        });
+        let [first, second] = ["first", "second"]
+            .map(|name| InterProcessMutex::new(client, format!("{path}/{name}")).expect("a path"));
         let builder = Self::builder().lock(&first).lock(&second);
         builder.build().expect("two locks")
     }
 
-    async fn take(&self) -> Result<Guard, Error> {
+    async fn acquire(&self) -> Result<Guard, Error> {
         self.acquire().await
     }
 
@@ -209,28 +220,28 @@ impl Queueing for InterProcessMultiLock {
     }
 }
 
-impl Guarded for InterProcessMultiLock {
-    async fn take_within(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-        self.acquire_timeout(limit).await
+impl TimedRecipe for InterProcessMultiLock {
+    async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+        self.acquire_timeout(timeout).await
     }
 
-    async fn take_at_once(&self) -> Result<Option<Guard>, Error> {
+    async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         self.try_acquire().await
     }
 }
 
-impl OneAtATime for Latches {}
+impl ExclusiveRecipe for LatchRecipe {}
 
 /// Each time a latch of its own, which is closed as soon as it leads: its guard goes on.
 #[derive(Clone)]
-pub struct Latches {
+pub struct LatchRecipe {
     client: Client,
     path: String,
     /// What was led before.
     terms: Arc<Mutex<Vec<GuardWatcher>>>,
 }
 
-impl Latches {
+impl LatchRecipe {
     fn start(&self) -> Result<LeaderLatch, Error> {
         LeaderLatch::start(&self.client, &self.path)
     }
@@ -240,20 +251,20 @@ impl Latches {
     }
 
     /// A latch does not know others of the same program: the node of a guard that was dropped just now would be ahead.
-    async fn until_gone(&self) {
-        let is_over = |term: &mut GuardWatcher| term.state().is_final();
-        let over: Vec<_> = self.terms().extract_if(.., is_over).collect();
-        for term in over {
-            eventually("the last term's node is gone", PATIENCE, async || {
-                let found = self.client.exists(term.path()).await;
-                found.expect("an answer").is_none().then_some(())
+    async fn wait_old_nodes_deleted(&self) {
+        let is_finished = |term: &mut GuardWatcher| term.state().is_final();
+        let finished: Vec<_> = self.terms().extract_if(.., is_finished).collect();
+        for term in finished {
+            eventually("the last term's node is gone", WAIT_TIMEOUT, async || {
+                let stat = self.client.exists(term.path()).await;
+                stat.expect("an answer").is_none().then_some(())
             })
             .await;
         }
     }
 }
 
-impl Queueing for Latches {
+impl LockRecipe for LatchRecipe {
     type Held = Guard;
     const NAME: &'static str = "latch";
 
@@ -265,7 +276,7 @@ impl Queueing for Latches {
         }
     }
 
-    async fn take(&self) -> Result<Guard, Error> {
+    async fn acquire(&self) -> Result<Guard, Error> {
         let latch = self.start()?;
         let guard = latch.leadership().await?;
         self.terms().push(guard.watcher());
@@ -274,9 +285,9 @@ impl Queueing for Latches {
     }
 
     async fn participants(&self) -> Result<Vec<Participant>, Error> {
-        Ok(Queues::read(&self.client, &self.path)
+        Ok(Contenders::read(&self.client, &self.path)
             .await?
-            .queues
+            .by_recipe
             .into_iter()
             .flat_map(|(_, participants)| participants)
             .collect())
@@ -287,11 +298,11 @@ impl Queueing for Latches {
     }
 }
 
-impl Guarded for Latches {
-    async fn take_within(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-        self.until_gone().await;
+impl TimedRecipe for LatchRecipe {
+    async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+        self.wait_old_nodes_deleted().await;
         let latch = self.start()?;
-        let guard = latch.leadership_timeout(limit).await?;
+        let guard = latch.leadership_timeout(timeout).await?;
         match &guard {
             Some(guard) => self.terms().push(guard.watcher()),
             None => latch.close().await?,
@@ -299,21 +310,21 @@ impl Guarded for Latches {
         Ok(guard)
     }
 
-    async fn take_at_once(&self) -> Result<Option<Guard>, Error> {
-        self.until_gone().await;
+    async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
+        self.wait_old_nodes_deleted().await;
         // Whoever wants it at once does not queue in vain.
         if !self.participants().await?.is_empty() {
             return Ok(None);
         }
-        self.take_within(Duration::ZERO).await
+        self.acquire_timeout(Duration::ZERO).await
     }
 }
 
-impl OneAtATime for Selectors {}
+impl ExclusiveRecipe for SelectorRecipe {}
 
 /// Each time a selector of its own, whose work lasts until it is released.
 #[derive(Clone, Debug)]
-pub struct Selectors {
+pub struct SelectorRecipe {
     client: Client,
     path: String,
 }
@@ -341,7 +352,7 @@ impl Held for SelectorTerm {
     }
 }
 
-impl Queueing for Selectors {
+impl LockRecipe for SelectorRecipe {
     type Held = SelectorTerm;
     const NAME: &'static str = "selector";
 
@@ -352,15 +363,15 @@ impl Queueing for Selectors {
         }
     }
 
-    async fn take(&self) -> Result<SelectorTerm, Error> {
+    async fn acquire(&self) -> Result<SelectorTerm, Error> {
         let selector = LeaderSelector::new(&self.client, &self.path)?;
-        let (leads, mut terms) = mpsc::unbounded_channel();
+        let (terms_tx, mut terms) = mpsc::unbounded_channel();
         let mut run: Run = Box::pin(async move {
             let work = |term| {
-                let (done, until_done) = oneshot::channel();
-                leads.send((term, done)).expect("somebody waits");
+                let (done, done_rx) = oneshot::channel();
+                terms_tx.send((term, done)).expect("somebody waits");
                 async move {
-                    until_done.await.expect("who drops this drops the run");
+                    done_rx.await.expect("who drops this drops the run");
                     Ok(())
                 }
             };
@@ -368,7 +379,7 @@ impl Queueing for Selectors {
         });
         tokio::select! {
             biased;
-            ended = &mut run => Err(ended.expect_err("the work did not end")),
+            result = &mut run => Err(result.expect_err("the work did not end")),
             term = terms.recv() => {
                 let (term, done) = term.expect("the run goes on");
                 Ok(SelectorTerm { term, done, run: Mutex::new(run) })
@@ -386,9 +397,9 @@ impl Queueing for Selectors {
     }
 }
 
-macro_rules! queueing {
+macro_rules! impl_lock_recipe {
     ($recipe:ty, $name:literal, $new:expr, $side:expr, $parents:expr) => {
-        impl Queueing for $recipe {
+        impl LockRecipe for $recipe {
             type Held = Guard;
             const NAME: &'static str = $name;
 
@@ -396,7 +407,7 @@ macro_rules! queueing {
                 ($new)(client, path).expect("a path")
             }
 
-            async fn take(&self) -> Result<Guard, Error> {
+            async fn acquire(&self) -> Result<Guard, Error> {
                 ($side)(self).acquire().await
             }
 
@@ -406,40 +417,37 @@ macro_rules! queueing {
 
             fn parents(path: &str) -> Vec<String> {
                 let parents: &[&str] = &$parents;
-                parents
-                    .iter()
-                    .map(|below| format!("{path}{below}"))
-                    .collect()
+                parents.iter().map(|name| format!("{path}{name}")).collect()
             }
         }
 
-        impl Guarded for $recipe {
-            async fn take_within(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-                ($side)(self).acquire_timeout(limit).await
+        impl TimedRecipe for $recipe {
+            async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+                ($side)(self).acquire_timeout(timeout).await
             }
 
-            async fn take_at_once(&self) -> Result<Option<Guard>, Error> {
+            async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
                 ($side)(self).try_acquire().await
             }
         }
     };
 }
 
-queueing!(
+impl_lock_recipe!(
     InterProcessMutex,
     "mutex",
     InterProcessMutex::new,
     |lock: &Self| lock.clone(),
     [""]
 );
-queueing!(
+impl_lock_recipe!(
     InterProcessReadWriteLock,
     "write-lock",
     InterProcessReadWriteLock::new,
     |lock: &Self| lock.write_lock().clone(),
     [""]
 );
-queueing!(
+impl_lock_recipe!(
     InterProcessSemaphoreMutex,
     "semaphore-mutex",
     InterProcessSemaphoreMutex::new,
@@ -447,11 +455,11 @@ queueing!(
     ["/locks", "/leases"]
 );
 
-impl OneAtATime for InterProcessMutex {}
-impl OneAtATime for InterProcessReadWriteLock {}
-impl OneAtATime for InterProcessSemaphoreMutex {}
+impl ExclusiveRecipe for InterProcessMutex {}
+impl ExclusiveRecipe for InterProcessReadWriteLock {}
+impl ExclusiveRecipe for InterProcessSemaphoreMutex {}
 
-queueing!(
+impl_lock_recipe!(
     ReadLock,
     "read-lock",
     |client, path| Ok::<_, Error>(
@@ -463,7 +471,7 @@ queueing!(
     [""]
 );
 // One lease of several.
-queueing!(
+impl_lock_recipe!(
     InterProcessSemaphoreV2,
     "semaphore",
     |client, path| Self::new(client, path, 3),

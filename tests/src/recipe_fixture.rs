@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::wait::{PATIENCE, blocking, eventually, settled};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable};
 use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
 use zk_recipes::{InterProcessMutex, Participant};
@@ -16,9 +16,9 @@ use crate::backend::{Backend, Connect as _, tcp_builder};
 use crate::target::Target;
 
 /// A session timeout that no test waits for.
-pub const LONG: Duration = Duration::from_secs(30);
+pub const LONG_SESSION: Duration = Duration::from_secs(30);
 /// A session timeout that tests wait for. On real servers it must allow for a busy machine.
-pub const SHORT: Duration = Duration::from_millis(1500);
+pub const SHORT_SESSION: Duration = Duration::from_millis(1500);
 
 /// A server, and a path on it for one test.
 pub struct RecipeFixture {
@@ -59,7 +59,7 @@ impl RecipeFixture {
 
     /// Connects a client directly.
     pub async fn client(&self) -> Client {
-        self.server.client(LONG).await
+        self.server.client(LONG_SESSION).await
     }
 
     /// Connects a client through a dedicated proxy.
@@ -101,17 +101,17 @@ impl RecipeFixture {
     }
 
     /// Waits until there are so many.
-    pub async fn until_children(&self, client: &Client, count: usize) {
-        eventually(&format!("{count} children"), PATIENCE, async || {
+    pub async fn wait_children(&self, client: &Client, count: usize) {
+        eventually(&format!("{count} children"), WAIT_TIMEOUT, async || {
             (self.children(client).await.len() == count).then_some(())
         })
         .await;
     }
 
     /// Nothing is left: no node, no watch.
-    pub async fn until_clean(&self, client: &Client) {
-        self.until_children(client, 0).await;
-        eventually("no watches", PATIENCE, async || {
+    pub async fn wait_clean(&self, client: &Client) {
+        self.wait_children(client, 0).await;
+        eventually("no watches", WAIT_TIMEOUT, async || {
             (self.watches().await == 0).then_some(())
         })
         .await;
@@ -122,7 +122,7 @@ impl RecipeFixture {
 ///
 /// # Panics
 /// When the server cannot be asked.
-pub async fn stat_now<'p>(client: &Client, path: impl IntoPath<'p>) -> Option<Stat> {
+pub async fn synced_stat<'p>(client: &Client, path: impl IntoPath<'p>) -> Option<Stat> {
     let path = path.into_path();
     client.sync(&*path).await.expect("an answer");
     client.exists(&*path).await.expect("an answer")
@@ -132,7 +132,7 @@ pub async fn stat_now<'p>(client: &Client, path: impl IntoPath<'p>) -> Option<St
 ///
 /// # Panics
 /// When the server cannot be asked.
-pub async fn paths(mutex: &InterProcessMutex) -> Vec<ZPathBuf> {
+pub async fn participant_paths(mutex: &InterProcessMutex) -> Vec<ZPathBuf> {
     let participants = mutex.participants().await.expect("an answer").into_iter();
     participants.map(|participant| participant.path).collect()
 }
@@ -143,7 +143,7 @@ pub async fn paths(mutex: &InterProcessMutex) -> Vec<ZPathBuf> {
 /// When the server cannot be asked.
 pub async fn holder(mutex: &InterProcessMutex) -> Option<Participant> {
     let mut participants = mutex.participants().await.expect("an answer").into_iter();
-    participants.find(Participant::holds)
+    participants.find(Participant::is_holder)
 }
 
 /// A client of `addr`.
@@ -156,9 +156,9 @@ pub async fn connect(addr: SocketAddr, timeout: Duration) -> Client {
 }
 
 /// Waits until the client's state is as wanted.
-pub async fn until_state(client: &Client, wanted: impl FnMut(&SessionState) -> bool) {
+pub async fn wait_state(client: &Client, predicate: impl FnMut(&SessionState) -> bool) {
     let mut states = client.state_changes();
-    tokio::time::timeout(PATIENCE, states.wait_for(wanted))
+    tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(predicate))
         .await
         .expect("the state in time")
         .expect("a client");
@@ -170,8 +170,8 @@ pub async fn until_state(client: &Client, wanted: impl FnMut(&SessionState) -> b
 ///
 /// # Panics
 /// If they do not stop, or the connection is lost.
-pub async fn settled_requests(client: &Client, proxy: &Proxy) -> usize {
-    settled("requests", async || {
+pub async fn stable_request_count(client: &Client, proxy: &Proxy) -> usize {
+    wait_stable("requests", async || {
         // No recipe reads ACLs.
         client.get_acl("/").await.expect("a connection");
         let mut requests = proxy.requests();

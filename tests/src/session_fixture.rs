@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::wait::PATIENCE;
+use testkit::wait::WAIT_TIMEOUT;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, SessionState, StateChanges};
 
 use crate::backend::{Backend, Connect as _};
-use crate::recipe_fixture::LONG;
+use crate::recipe_fixture::LONG_SESSION;
 
 /// A dedicated server with a node `/a` that holds `0`, and two clients.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct SessionFixture {
     /// Connected through the proxy.
     pub client: Client,
     /// Connected directly, to the same member.
-    pub witness: Client,
+    pub direct: Client,
 }
 
 impl SessionFixture {
@@ -39,21 +39,22 @@ impl SessionFixture {
         let server = server.pinned();
         let proxy = server.proxy().await;
         let client = proxy.client(session_timeout).await;
-        let witness = server.client(LONG).await;
-        witness.create("/a", "0").await.expect("a node to work on");
+        let direct = server.client(LONG_SESSION).await;
+        direct.create("/a", "0").await.expect("a node to work on");
         Self {
             server,
             proxy,
             client,
-            witness,
+            direct,
         }
     }
 }
 
 /// A view of the client that repeats what may be repeated until it is done, as long as a test may take.
 #[must_use]
-pub fn patient(client: &Client) -> Client {
-    client.with_retry(Retry::new(RetryForever::new(Duration::from_millis(5))).deadline(PATIENCE))
+pub fn retrying(client: &Client) -> Client {
+    client
+        .with_retry(Retry::new(RetryForever::new(Duration::from_millis(5))).deadline(WAIT_TIMEOUT))
 }
 
 /// Waits until the client is connected.
@@ -63,10 +64,10 @@ pub fn patient(client: &Client) -> Client {
 ///
 /// # Cancellation
 /// Nothing is held.
-pub async fn connected(client: &Client) {
+pub async fn wait_connected(client: &Client) {
     let mut states = client.state_changes();
     let connected = states.wait_for(SessionState::is_connected);
-    tokio::time::timeout(PATIENCE, connected)
+    tokio::time::timeout(WAIT_TIMEOUT, connected)
         .await
         .expect("connected in time")
         .expect("the client has not ended");
@@ -79,24 +80,24 @@ pub async fn connected(client: &Client) {
 ///
 /// # Cancellation
 /// Nothing is held.
-pub async fn changes(client: &Client) -> StateChanges {
+pub async fn subscribe_state(client: &Client) -> StateChanges {
     let mut changes = client.state_changes();
     changes.next().await.expect("the client has not ended");
     changes
 }
 
-/// The next change that is `wanted`; the ones before it are passed over.
+/// The next change that is `predicate`; the ones before it are passed over.
 ///
 /// # Panics
 /// When that takes too long, or the client ends.
 ///
 /// # Cancellation
 /// Changes that were passed over stay so.
-pub async fn until(
+pub async fn wait_for_change(
     changes: &mut StateChanges,
-    wanted: impl Fn(&SessionState) -> bool,
+    predicate: impl Fn(&SessionState) -> bool,
 ) -> SessionState {
-    tokio::time::timeout(PATIENCE, changes.wait_for(wanted))
+    tokio::time::timeout(WAIT_TIMEOUT, changes.wait_for(predicate))
         .await
         .expect("the state changed in time")
         .expect("the client has not ended")

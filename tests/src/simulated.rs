@@ -14,7 +14,7 @@ use testkit::raw;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
-use zk_proto::frame::{DEFAULT_MAX_FRAME, FrameDecoder};
+use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder};
 use zk_proto::session::{ConnectRequest, Password, Request};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
@@ -25,7 +25,7 @@ const START_WALL_MS: i64 = 1_700_000_000_000;
 
 /// A standalone server. It stops with the runtime.
 #[derive(Clone, Debug)]
-pub struct Simulated(Arc<Server>);
+pub struct SimulatedServer(Arc<Server>);
 
 #[derive(Debug)]
 struct Server {
@@ -44,7 +44,7 @@ struct State {
     last_conn: u64,
 }
 
-impl Simulated {
+impl SimulatedServer {
     /// Starts a server with this `tickTime`, which grants any session timeout.
     ///
     /// # Panics
@@ -110,8 +110,8 @@ impl Simulated {
             .count()
     }
 
-    /// Takes a session over and closes it, like [`raw::end_session`].
-    pub fn end_session(&self, session_id: SessionId, password: &Password) {
+    /// Takes a session over and closes it, like [`raw::kill_session`].
+    pub fn kill_session(&self, session_id: SessionId, password: &Password) {
         let connect = raw::frame(&ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: Zxid(0),
@@ -135,8 +135,8 @@ impl Server {
     }
 
     /// Calls the engine, commits its transactions and sends its output.
-    fn with(&self, call: impl FnOnce(&mut Engine, Time, i64)) {
-        let now = Time::after(self.started.elapsed());
+    fn with_engine(&self, call: impl FnOnce(&mut Engine, Time, i64)) {
+        let now = Time::from_duration(self.started.elapsed());
         let wall_ms = START_WALL_MS.saturating_add_unsigned(now.as_millis());
         let State {
             engine, outputs, ..
@@ -146,10 +146,10 @@ impl Server {
         loop {
             engine.take_appends(&mut appends);
             if let Some(last) = appends.last() {
-                engine.committed(last.zxid, now);
+                engine.on_persisted(last.zxid, now);
                 appends.clear();
-            } else if engine.is_behind() {
-                engine.go_on(now, wall_ms);
+            } else if engine.has_pending() {
+                engine.run_pending(now, wall_ms);
             } else {
                 break;
             }
@@ -163,7 +163,7 @@ impl Server {
                 // Fails only while the runtime drops the connection's task.
                 drop(output.send(bytes.split().freeze()));
             }
-            if engine.wants_close(conn).is_some() {
+            if engine.close_reason(conn).is_some() {
                 outputs.remove(&conn);
             }
         }
@@ -179,21 +179,21 @@ impl Server {
             state.outputs.insert(conn, sender);
             conn
         };
-        self.with(|engine, now, _| engine.attach(conn, [127, 0, 0, 1].into(), now));
+        self.with_engine(|engine, now, _| engine.attach(conn, [127, 0, 0, 1].into(), now));
         (conn, output)
     }
 
     fn handle(&self, conn: ConnId, frame: &Bytes) {
-        self.with(|engine, now, wall_ms| {
+        self.with_engine(|engine, now, wall_ms| {
             // Nothing is outstanding and all output is drained, so there is no backpressure.
-            let taken = engine.handle_frame(conn, frame, now, wall_ms);
-            assert!(taken, "the engine paused {conn:?}");
+            let accepted = engine.handle_frame(conn, frame, now, wall_ms);
+            assert!(accepted, "the engine paused {conn:?}");
         });
     }
 
     fn detach(&self, conn: ConnId) {
         self.state().outputs.remove(&conn);
-        self.with(|engine, _, _| engine.detach(conn));
+        self.with_engine(|engine, _, _| engine.detach(conn));
     }
 
     /// Delays a request or a reply at random, to explore the interleavings of a real network.
@@ -218,7 +218,8 @@ impl Server {
         let (conn, mut output) = self.attach();
         let (mut reader, mut writer) = tokio::io::split(stream);
         let read = async {
-            let (decoder, mut buffer) = (FrameDecoder::new(DEFAULT_MAX_FRAME), BytesMut::new());
+            let (decoder, mut buffer) =
+                (FrameDecoder::new(DEFAULT_MAX_FRAME_BYTES), BytesMut::new());
             while let Ok(1..) = reader.read_buf(&mut buffer).await {
                 loop {
                     match decoder.decode(&mut buffer) {
@@ -259,7 +260,7 @@ impl Server {
                 biased;
                 () = self.deadline_changed.notified() => {}
                 () = tokio::time::sleep_until(self.started + deadline.since(Time::default())) => {
-                    self.with(Engine::tick);
+                    self.with_engine(Engine::tick);
                 }
             }
         }

@@ -5,7 +5,7 @@
 //! | not set | ours in this process, with `forceSync=no`; [fixtures](crate::backend) simulate it |
 //! | `embedded` | ours in this process |
 //! | `ensemble` | three `zk-server-lite` members |
-//! | `mortal-leaders` | the same, with leaders that are killed repeatedly |
+//! | `leader-churn` | the same, with leaders that are killed repeatedly |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
 //! | `apache-3.9` | Apache ZooKeeper from the jars in `ZK_39_CLASSPATH` |
 //!
@@ -20,17 +20,17 @@ use testkit::apache::Distribution;
 use testkit::options::Options;
 use testkit::process::{self, Program};
 
-use crate::differential::execute::Stage;
+use crate::differential::execute::Restartable;
 use crate::embedded;
-use crate::members::{Disks, Members};
+use crate::embedded_ensemble::{Disks, EmbeddedEnsemble};
 
 /// Names the variable that chooses the server.
-pub const SERVER: &str = "ZK_TEST_SERVER";
+pub const SERVER_VAR: &str = "ZK_TEST_SERVER";
 
 /// Returns whether the environment selects a server.
 #[must_use]
 pub fn is_selected() -> bool {
-    std::env::var_os(SERVER).is_some_and(|name| !name.is_empty())
+    std::env::var_os(SERVER_VAR).is_some_and(|name| !name.is_empty())
 }
 
 /// Which server.
@@ -41,7 +41,7 @@ pub enum Kind {
     /// Three of ours that are one service, in this process, each on a port.
     Ensemble,
     /// The same, with leaders that are killed after some transactions, and observers for the clients.
-    MortalLeaders,
+    LeaderChurn,
     /// Apache ZooKeeper 3.8.0 as Debian packages it.
     Apache,
     /// Apache ZooKeeper 3.9, with jars that the environment names.
@@ -60,15 +60,15 @@ impl Kind {
     /// # Panics
     /// When the variable names none.
     #[must_use]
-    pub fn from_environment() -> Self {
-        match std::env::var(SERVER).as_deref() {
+    pub fn from_env() -> Self {
+        match std::env::var(SERVER_VAR).as_deref() {
             Err(_) | Ok("" | "embedded") => Self::Embedded,
             Ok("ensemble") => Self::Ensemble,
-            Ok("mortal-leaders") => Self::MortalLeaders,
+            Ok("leader-churn") => Self::LeaderChurn,
             Ok("apache") => Self::Apache,
             Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
-                "{SERVER}={other}: there are embedded, ensemble, mortal-leaders, apache and apache-3.9"
+                "{SERVER_VAR}={other}: there are embedded, ensemble, leader-churn, apache and apache-3.9"
             ),
         }
     }
@@ -85,7 +85,7 @@ pub struct Target {
 #[derive(Debug)]
 enum Server {
     Embedded(embedded::Server),
-    Ensemble(Members),
+    Ensemble(EmbeddedEnsemble),
     Apache(process::Server, Program),
 }
 
@@ -100,7 +100,7 @@ impl Target {
             options = options.set("forceSync", "no");
         }
         let scratch = TempDir::new().map_err(|error| format!("no scratch directory: {error}"))?;
-        let kind = Kind::from_environment();
+        let kind = Kind::from_env();
         let mut target = Self::start_on(kind, options, scratch.path(), Disks::Simulated)?;
         target._scratch = Some(scratch);
         Ok(target)
@@ -113,7 +113,7 @@ impl Target {
     ///
     /// # Cancellation
     /// The start goes on in the background; the server ends when it is up.
-    pub async fn launch(options: Options) -> Result<Self, String> {
+    pub async fn start_async(options: Options) -> Result<Self, String> {
         tokio::task::spawn_blocking(move || Self::start(options))
             .await
             .map_err(|error| error.to_string())?
@@ -125,7 +125,7 @@ impl Target {
     /// # Errors
     /// When it cannot be had or does not come up.
     pub fn start_in(kind: Kind, options: Options, directory: &Path) -> Result<Self, String> {
-        Self::start_on(kind, options, directory, Disks::Below(directory))
+        Self::start_on(kind, options, directory, Disks::Directory(directory))
     }
 
     fn start_on(
@@ -134,22 +134,22 @@ impl Target {
         directory: &Path,
         disks: Disks<'_>,
     ) -> Result<Self, String> {
-        testkit::log::show();
+        testkit::log::init_from_env();
         let distribution = match kind {
             Kind::Embedded => {
                 let server = embedded::Server::start(&options, directory)?;
                 return Ok(Self::new(kind, Server::Embedded(server)));
             }
             Kind::Ensemble => {
-                let members = Members::start(&options, disks)?;
+                let members = EmbeddedEnsemble::start(&options, disks)?;
                 return Ok(Self::new(kind, Server::Ensemble(members)));
             }
-            Kind::MortalLeaders => {
-                let members = Members::start_with_mortal_leaders(&options, disks)?;
+            Kind::LeaderChurn => {
+                let members = EmbeddedEnsemble::start_with_leader_churn(&options, disks)?;
                 return Ok(Self::new(kind, Server::Ensemble(members)));
             }
             Kind::Apache => Distribution::debian(),
-            Kind::Apache39 => Distribution::from_environment_39(),
+            Kind::Apache39 => Distribution::from_env_39(),
         };
         let program = distribution?.program();
         let server = process::Server::start(&program, &options, directory)?;
@@ -224,20 +224,20 @@ impl Target {
     ///
     /// # Errors
     /// When it does not run.
-    pub fn freeze(&self, frozen: bool) -> Result<(), String> {
+    pub fn set_paused(&self, paused: bool) -> Result<(), String> {
         match &self.server {
             Server::Embedded(server) => {
                 let server = server.server().ok_or("not running")?;
-                if frozen {
-                    server.freeze();
+                if paused {
+                    server.pause();
                 } else {
-                    server.thaw();
+                    server.resume();
                 }
                 Ok(())
             }
-            Server::Ensemble(members) => members.freeze(frozen),
+            Server::Ensemble(members) => members.set_paused(paused),
             Server::Apache(server, _) => {
-                if frozen {
+                if paused {
                     server.pause();
                 } else {
                     server.resume();
@@ -251,22 +251,22 @@ impl Target {
     ///
     /// # Errors
     /// When it does not come up.
-    pub fn start_again(&mut self) -> Result<(), String> {
+    pub fn restart(&mut self) -> Result<(), String> {
         match &mut self.server {
-            Server::Embedded(server) => server.start_again(),
-            Server::Ensemble(members) => members.start_again(),
+            Server::Embedded(server) => server.restart(),
+            Server::Ensemble(members) => members.restart(),
             Server::Apache(server, program) => server.restart(program),
         }
     }
 }
 
-impl Stage for Target {
+impl Restartable for Target {
     fn addr(&self) -> SocketAddr {
         Self::addr(self)
     }
 
     fn restart(&mut self) -> Result<(), String> {
         self.kill()?;
-        self.start_again()
+        self.restart()
     }
 }

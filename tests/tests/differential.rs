@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 
 use testkit::apache::Distribution;
 use testkit::dump::SUPER_DIGEST;
-use testkit::many_servers::ManyServers;
 use testkit::options::Options;
-use tests::differential::execute::{Record, play};
+use testkit::server_launcher::ServerLauncher;
+use tests::differential::execute::{Trace, execute};
 use tests::differential::generate::{CLIENTS, history};
 use tests::differential::shrink::shrink;
 use tests::differential::step::Step;
-use tests::differential::{Peer, Rules, explain, first_difference};
+use tests::differential::{ApacheVersion, Rules, explain, first_difference};
 use tests::target::{Kind, Target};
 
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -46,17 +46,17 @@ fn options() -> Options {
 }
 
 /// Plays a history on a fresh server.
-fn on(kind: Kind, rules: Rules, steps: &[Step]) -> Record {
+fn on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Target::start_in(kind, options(), directory.path()).unwrap();
-    play(&mut server, CLIENTS, rules, steps).unwrap()
+    execute(&mut server, CLIENTS, rules, steps).unwrap()
 }
 
 fn both(
     steps: &[Step],
-    judge: impl FnOnce(&[Step]) -> Record + Send,
-    subject: impl FnOnce(&[Step]) -> Record,
-) -> (Record, Record) {
+    judge: impl FnOnce(&[Step]) -> Trace + Send,
+    subject: impl FnOnce(&[Step]) -> Trace,
+) -> (Trace, Trace) {
     std::thread::scope(|scope| {
         let judged = scope.spawn(|| judge(steps));
         let ours = subject(steps);
@@ -67,13 +67,13 @@ fn both(
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn a_seeded_history_looks_the_same_on_both_servers() {
-    let (judge, peer, found) = match Kind::from_environment() {
+    let (judge, peer, found) = match Kind::from_env() {
         Kind::Apache39 => (
             Kind::Apache39,
-            Peer::V39,
-            Distribution::from_environment_39(),
+            ApacheVersion::V39,
+            Distribution::from_env_39(),
         ),
-        _ => (Kind::Apache, Peer::V38, Distribution::debian()),
+        _ => (Kind::Apache, ApacheVersion::V38, Distribution::debian()),
     };
     let distribution = found.unwrap();
     let seeds = match number("ZK_DIFF_SEED", 0) {
@@ -87,7 +87,12 @@ fn a_seeded_history_looks_the_same_on_both_servers() {
         Err(_) => Kind::Embedded,
     };
     for seed in seeds {
-        compare(seed, (judge, &distribution), subject, Rules { peer });
+        compare(
+            seed,
+            (judge, &distribution),
+            subject,
+            Rules { version: peer },
+        );
     }
 }
 
@@ -119,12 +124,12 @@ fn compare(seed: u64, (judge, distribution): (Kind, &Distribution), subject: Kin
         )
     );
     let limit = Duration::from_secs(number("ZK_DIFF_SHRINK_SECS", 120));
-    let many = ManyServers::start(distribution, &options()).map(Mutex::new);
+    let many = ServerLauncher::start(distribution, &options()).map(Mutex::new);
     let judge_many = |steps: &[Step]| match &many {
         Ok(many) => {
             let mut many = many.lock().unwrap();
-            many.fresh().unwrap();
-            play(&mut *many, CLIENTS, rules, steps).unwrap()
+            many.start_fresh().unwrap();
+            execute(&mut *many, CLIENTS, rules, steps).unwrap()
         }
         // No compiler: a process for each try.
         Err(_) => judge(steps),

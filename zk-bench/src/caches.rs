@@ -75,7 +75,7 @@ pub(crate) fn follow(load: &Load) -> Outcome<Value> {
         let (cpu, begun) = (procfs::cpu_of(process)?, Instant::now());
         let cache =
             CuratorCache::start(&client, load.path.as_str()).map_err(|error| failed(&error))?;
-        cache.live().await.map_err(|error| failed(&error))?;
+        cache.wait_live().await.map_err(|error| failed(&error))?;
         let (took, cpu) = (
             begun.elapsed(),
             procfs::cpu_of(process)?.saturating_sub(cpu),

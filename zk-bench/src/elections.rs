@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use testkit::raw::end_session;
+use testkit::raw::kill_session;
 use zk_client::Client;
 use zk_recipes::LeaderLatch;
 
@@ -82,5 +82,5 @@ fn kill(
     connection.write_all(&requests)?;
     connection.read_to_end(&mut Vec::new())?;
     // Its client may have been quicker, and have taken the session back.
-    Ok(end_session(server, session, password.as_bytes())?)
+    Ok(kill_session(server, session, password.as_bytes())?)
 }

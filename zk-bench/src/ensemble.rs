@@ -129,7 +129,7 @@ impl Figures {
             client.set_data("/pulse", "").idempotent().await?;
             self.pauses.push(killed.elapsed().as_secs_f64() * 1e3);
             ensemble.restart(leader).await?;
-            ensemble.wait_until_served().await;
+            ensemble.wait_until_serving().await;
             bar.inc(1);
         }
         Ok(client.close().await?)

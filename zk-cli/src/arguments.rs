@@ -16,7 +16,7 @@ use crate::output::{Format, Output};
 use crate::redact::{HIDDEN, suggests_credentials};
 use crate::session::{Session, Settings};
 
-mod remedy;
+mod suggestions;
 mod zkcli;
 
 /// A command that was read, and what it needs.
@@ -27,7 +27,7 @@ pub(crate) struct Invocation {
 }
 
 /// The heading of options that stand before a command or behind it.
-const FOR_ALL: &str = "Options for all commands";
+const GLOBAL_OPTIONS_HEADING: &str = "Options for all commands";
 const SERVERS: &str = "servers";
 const SERVERS_HELP: &str =
     "The servers, as host:port[,host:port…][/chroot] [default: the environment's ZK_SERVERS]";
@@ -45,40 +45,40 @@ const SERVERS_HELP: &str =
                   Example: zk -s zk1:2181,zk2:2181 lock /locks/report -- ./report.sh"
 )]
 struct Arguments {
-    #[arg(short, long = SERVERS, value_name = "SERVERS", help = SERVERS_HELP, help_heading = FOR_ALL)]
+    #[arg(short, long = SERVERS, value_name = "SERVERS", help = SERVERS_HELP, help_heading = GLOBAL_OPTIONS_HEADING)]
     servers: Option<String>,
     /// How answers are printed
     #[arg(
         short,
         long,
         global = true,
-        help_heading = FOR_ALL,
+        help_heading = GLOBAL_OPTIONS_HEADING,
         value_enum,
         default_value_t,
         value_name = "FORMAT"
     )]
     output: Format,
     /// Do not say what is held, and for whom this waits
-    #[arg(short, long, global = true, help_heading = FOR_ALL)]
+    #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
     /// How long the session, with its locks, outlives a lost connection
     #[arg(
         long,
         global = true,
-        help_heading = FOR_ALL,
-        value_parser = duration,
+        help_heading = GLOBAL_OPTIONS_HEADING,
+        value_parser = parse_duration,
         default_value = "30s",
         value_name = "DURATION"
     )]
     session_timeout: Duration,
     /// Credentials, such as digest:user:password; can be repeated [default: the lines of the environment's ZK_AUTH, which other users cannot see]
-    #[arg(long, global = true, help_heading = FOR_ALL, value_name = "SCHEME:CREDENTIALS")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "SCHEME:CREDENTIALS")]
     auth: Vec<SecretString>,
     /// Read from a server that is cut off from its ensemble, if there is no other
-    #[arg(long, global = true, help_heading = FOR_ALL)]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     read_only: bool,
     /// Connect with TLS, as this file for ZooKeeper's Java clients says [default: the environment's ZK_CLIENT_CONFIGURATION]
-    #[arg(long, global = true, help_heading = FOR_ALL, value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
     client_configuration: Option<PathBuf>,
     #[command(subcommand)]
     command: Command,
@@ -87,48 +87,51 @@ struct Arguments {
 /// Reads the words of a command line, the program's name first.
 ///
 /// What `--help` and `--version` ask for is printed; the failure that is returned then has no text and the status 0.
-pub(crate) fn read(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
-    let mut words = words.into_iter();
-    let program = words.next();
-    let words = program
+pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
+    let mut args = args.into_iter();
+    let program = args.next();
+    let args = program
         .into_iter()
-        .chain(zkcli::command_line(words.collect()));
-    let (arguments, matches) = parsed::<Arguments>(command_line(), words)?;
+        .chain(zkcli::translate_command_line(args.collect()));
+    let (arguments, matches) = try_parse::<Arguments>(cli_definition(), args)?;
     Ok(Invocation {
-        session: Session::new(settings(&arguments, &matches)?),
+        session: Session::new(session_settings(&arguments, &matches)?),
         output: Output::new(arguments.output, arguments.quiet),
         command: arguments.command,
     })
 }
 
 /// Reads a line of a shell, which `definition` describes.
-pub(crate) fn read_line<T: FromArgMatches>(
+pub(crate) fn parse_shell_line<T: FromArgMatches>(
     definition: clap::Command,
-    words: Vec<OsString>,
+    args: Vec<OsString>,
 ) -> Result<T, Failure> {
-    parsed(definition, zkcli::command(words)).map(|(line, _)| line)
+    try_parse(definition, zkcli::translate_command(args)).map(|(line, _)| line)
 }
 
-fn parsed<T: FromArgMatches>(
-    mut all: clap::Command,
-    words: impl IntoIterator<Item = OsString>,
+fn try_parse<T: FromArgMatches>(
+    mut definition: clap::Command,
+    args: impl IntoIterator<Item = OsString>,
 ) -> Result<(T, ArgMatches), Failure> {
-    let words: Vec<_> = words.into_iter().collect();
-    let has_credentials = words
+    let args: Vec<_> = args.into_iter().collect();
+    let has_credentials = args
         .iter()
-        .any(|word| suggests_credentials(&word.to_string_lossy()));
-    let matches = all.try_get_matches_from_mut(words).map_err(|mut error| {
-        if has_credentials {
-            hide_input(&mut error, &all);
-        }
-        refused(&error, &all)
-    })?;
-    let arguments = T::from_arg_matches(&matches).map_err(|error| refused(&error, &all))?;
+        .any(|arg| suggests_credentials(&arg.to_string_lossy()));
+    let matches = definition
+        .try_get_matches_from_mut(args)
+        .map_err(|mut error| {
+            if has_credentials {
+                hide_input(&mut error, &definition);
+            }
+            clap_failure(&error, &definition)
+        })?;
+    let arguments =
+        T::from_arg_matches(&matches).map_err(|error| clap_failure(&error, &definition))?;
     Ok((arguments, matches))
 }
 
 /// Removes the offending argument from an error, because it may be a misplaced password.
-fn hide_input(error: &mut clap::Error, all: &clap::Command) {
+fn hide_input(error: &mut clap::Error, definition: &clap::Command) {
     let kind = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
@@ -141,79 +144,82 @@ fn hide_input(error: &mut clap::Error, all: &clap::Command) {
     let is_name = input
         .chars()
         .all(|char| char.is_ascii_alphabetic() || char == '-')
-        && (input.starts_with("--") || remedy::nearest_command(input, all).is_some());
+        && (input.starts_with("--") || suggestions::nearest_command(input, definition).is_some());
     if !input.is_empty() && !is_name {
         error.insert(kind, ContextValue::String(HIDDEN.to_owned()));
     }
 }
 
 /// Where to connect, and as whom.
-fn settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Settings, Failure> {
-    let mut behind = None;
+fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Settings, Failure> {
+    let mut subcommand_servers = None;
     let mut inner = matches.subcommand();
     while let Some((_, command)) = inner {
-        behind = command.get_one::<String>(SERVERS).cloned().or(behind);
+        subcommand_servers = command
+            .get_one::<String>(SERVERS)
+            .cloned()
+            .or(subcommand_servers);
         inner = command.subcommand();
     }
-    let servers = behind
+    let servers = subcommand_servers
         .or_else(|| arguments.servers.clone())
-        .or_else(|| variable("ZK_SERVERS"));
+        .or_else(|| env_var("ZK_SERVERS"));
     let configuration = arguments.client_configuration.clone();
     Ok(Settings {
         servers,
-        timeout: arguments.session_timeout,
-        auth: credentials(&arguments.auth, "ZK_AUTH")?,
+        session_timeout: arguments.session_timeout,
+        auth: parse_credentials(&arguments.auth, "ZK_AUTH")?,
         read_only: arguments.read_only,
-        configuration: configuration
-            .or_else(|| variable("ZK_CLIENT_CONFIGURATION").map(PathBuf::from)),
+        tls_config_file: configuration
+            .or_else(|| env_var("ZK_CLIENT_CONFIGURATION").map(PathBuf::from)),
     })
 }
 
 /// Schemes and credentials: those that are named, or else the lines of a variable.
-pub(crate) fn credentials(
-    named: &[SecretString],
-    variable_name: &str,
+pub(crate) fn parse_credentials(
+    explicit: &[SecretString],
+    env_name: &str,
 ) -> Result<Vec<(String, SecretString)>, Failure> {
-    let lines = match named {
-        [] => variable(variable_name).unwrap_or_default(),
-        named => {
-            let lines: Vec<_> = named.iter().map(|line| line.expose_secret()).collect();
+    let lines = match explicit {
+        [] => env_var(env_name).unwrap_or_default(),
+        explicit => {
+            let lines: Vec<_> = explicit.iter().map(|line| line.expose_secret()).collect();
             lines.join("\n")
         }
     };
     let credentials = lines.lines().map(|line| match line.split_once(':') {
         Some((scheme, auth)) => Ok((scheme.to_owned(), auth.into())),
         None => {
-            let text = "credentials have no scheme; write them as digest:user:password";
-            Err(Failure::usage(text))
+            let message = "credentials have no scheme; write them as digest:user:password";
+            Err(Failure::usage(message))
         }
     });
     credentials.collect()
 }
 
 /// The session of a command line that is not complete yet.
-pub(crate) fn session_of(words: &[OsString]) -> Result<Session, Failure> {
-    const CONFIGURATION: &str = "--client-configuration";
-    let words = words.iter().skip(1).cloned().collect();
-    let mut words = zkcli::command_line(words).into_iter().peekable();
+pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Failure> {
+    const CLIENT_CONFIG_FLAG: &str = "--client-configuration";
+    let args = args.iter().skip(1).cloned().collect();
+    let mut args = zkcli::translate_command_line(args).into_iter().peekable();
     let (mut servers, mut configuration) = (None, None);
-    while let Some(word) = words.next() {
-        let text = word.to_string_lossy();
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
         // Behind some commands `-s` means something else, and a path follows.
         let is_path = |next: &OsString| next.as_encoded_bytes().starts_with(b"/");
-        if text == "--servers" || text == "-s" && !words.peek().is_some_and(is_path) {
-            servers = words.next().or(servers);
-        } else if let Some(named) = text.strip_prefix("--servers=") {
-            servers = Some(named.into());
-        } else if text == CONFIGURATION {
-            configuration = words.next();
-        } else if let Some(named) = text.strip_prefix(CONFIGURATION) {
-            configuration = named.strip_prefix('=').map(OsString::from);
+        if text == "--servers" || text == "-s" && !args.peek().is_some_and(is_path) {
+            servers = args.next().or(servers);
+        } else if let Some(value) = text.strip_prefix("--servers=") {
+            servers = Some(value.into());
+        } else if text == CLIENT_CONFIG_FLAG {
+            configuration = args.next();
+        } else if let Some(value) = text.strip_prefix(CLIENT_CONFIG_FLAG) {
+            configuration = value.strip_prefix('=').map(OsString::from);
         }
     }
-    let mut named = vec![OsString::from("zk")];
+    let mut session_args = vec![OsString::from("zk")];
     if let Some(servers) = servers {
-        named.extend(["--servers".into(), servers]);
+        session_args.extend(["--servers".into(), servers]);
     }
     if let Some(file) = configuration {
         // The shell asks before it has put the home directory in place of this.
@@ -221,38 +227,44 @@ pub(crate) fn session_of(words: &[OsString]) -> Result<Session, Failure> {
             file.to_str().and_then(|file| file.strip_prefix("~/")),
             std::env::home_dir(),
         ) {
-            (Some(below), Some(home)) => home.join(below).into(),
+            (Some(relative), Some(home)) => home.join(relative).into(),
             _ => file,
         };
-        named.extend([CONFIGURATION.into(), file]);
+        session_args.extend([CLIENT_CONFIG_FLAG.into(), file]);
     }
-    named.push("version".into());
-    read(named).map(|invocation| invocation.session)
+    session_args.push("version".into());
+    parse(session_args).map(|invocation| invocation.session)
 }
 
 /// The whole command line.
-pub(crate) fn command_line() -> clap::Command {
-    Arguments::command().mut_subcommands(with_servers)
+pub(crate) fn cli_definition() -> clap::Command {
+    Arguments::command().mut_subcommands(add_servers_arg)
 }
 
 /// The servers can be named behind each command, too; in short where `-s` has no other meaning there.
-fn with_servers(command: clap::Command) -> clap::Command {
-    let is_free = command
+fn add_servers_arg(command: clap::Command) -> clap::Command {
+    let is_short_flag_free = command
         .get_arguments()
         .all(|argument| argument.get_short() != Some('s'));
     let servers = Arg::new(SERVERS).long(SERVERS).help(SERVERS_HELP);
-    let servers = servers.value_name("SERVERS").help_heading(FOR_ALL);
-    let servers = if is_free { servers.short('s') } else { servers };
-    command.arg(servers).mut_subcommands(with_servers)
+    let servers = servers
+        .value_name("SERVERS")
+        .help_heading(GLOBAL_OPTIONS_HEADING);
+    let servers = if is_short_flag_free {
+        servers.short('s')
+    } else {
+        servers
+    };
+    command.arg(servers).mut_subcommands(add_servers_arg)
 }
 
 /// An environment variable that is set to something.
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// In one line; the help says the rest.
-fn refused(error: &clap::Error, all: &clap::Command) -> Failure {
+fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {
             Ok(()) => Failure::silent(0),
@@ -265,38 +277,40 @@ fn refused(error: &clap::Error, all: &clap::Command) -> Failure {
         }
         _ => {
             let text = error.to_string();
-            let why: Vec<_> = text
+            let reason: Vec<_> = text
                 .lines()
                 .take_while(|line| !line.is_empty())
                 .map(str::trim)
                 .collect();
-            let why = why.join(" ");
-            let why = why.strip_prefix("error: ").unwrap_or(&why);
+            let reason = reason.join(" ");
+            let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
             let context = |kind| error.get(kind).map(ToString::to_string);
-            let remedy = match error.kind() {
+            let suggestion = match error.kind() {
                 ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand)
-                    .map(|word| remedy::for_command(&word, all)),
+                    .map(|arg| suggestions::for_command(&arg, definition)),
                 ErrorKind::UnknownArgument => {
                     // "Usage: zk lock …" names the command.
                     let usage = context(ContextKind::Usage).unwrap_or_default();
                     let command = usage.split_whitespace().nth(2);
-                    let command = command.and_then(|name| all.find_subcommand(name));
+                    let command = command.and_then(|name| definition.find_subcommand(name));
                     context(ContextKind::InvalidArg)
-                        .and_then(|word| remedy::for_argument(&word, command))
+                        .and_then(|arg| suggestions::for_argument(&arg, command))
                 }
                 _ => None,
             };
-            let remedy = remedy.as_deref().unwrap_or("--help shows how to write it");
-            Failure::usage(format!("{why}; {remedy}"))
+            let suggestion = suggestion
+                .as_deref()
+                .unwrap_or("--help shows how to write it");
+            Failure::usage(format!("{reason}; {suggestion}"))
         }
     }
 }
 
 /// Reads `500ms`, `5s`, `2m`, `1h` or `30d`.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let unit = text.find(|c: char| !c.is_ascii_digit());
     let (number, unit) = text.split_at(unit.unwrap_or(text.len()));
-    let ms_each = match unit {
+    let ms_per_unit = match unit {
         "ms" => Some(1),
         "s" => Some(1_000),
         "m" => Some(60_000),
@@ -307,8 +321,8 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let ms = number
         .parse::<u64>()
         .ok()
-        .zip(ms_each)
-        .and_then(|(number, each)| number.checked_mul(each));
+        .zip(ms_per_unit)
+        .and_then(|(number, factor)| number.checked_mul(factor));
     ms.map(Duration::from_millis)
         .ok_or_else(|| "a duration is written 500ms, 5s or 2m".to_owned())
 }
@@ -318,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_a_unit() {
+    fn duration_requires_unit() {
         for (text, ms) in [
             ("500ms", 500),
             ("5s", 5_000),
@@ -326,7 +340,11 @@ mod tests {
             ("1h", 3_600_000),
             ("30d", 2_592_000_000),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_millis(ms)),
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -339,13 +357,13 @@ mod tests {
             "99999999999999999999s",
             "9999999999999999999h",
         ] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn the_command_line_is_well_formed_and_every_command_has_an_example() {
-        let command = command_line();
+    fn cli_definition_is_valid_and_every_command_has_example() {
+        let command = cli_definition();
         command.clone().debug_assert();
         let mut commands: Vec<_> = command.get_subcommands().collect();
         while let Some(command) = commands.pop() {

@@ -1,4 +1,4 @@
-//! `Lines`: standard input or a file, line by line, while the session goes on.
+//! `LineReader`: standard input or a file, line by line, while the session goes on.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -10,51 +10,51 @@ use tokio::sync::{mpsc, oneshot};
 use crate::failure::Failure;
 
 /// Lines are handed over as they come, up to so many together.
-const BATCH: usize = 256;
+const MAX_BATCH_LINES: usize = 256;
 /// How many bytes they have then, but for the last one.
-const BATCH_BYTES: usize = 4 << 20;
+const MAX_BATCH_BYTES: usize = 4 << 20;
 /// How many parts are read ahead. Each is what a buffer holds, or one line that is longer.
-const AHEAD: usize = 4;
-const BUFFER: usize = 64 << 10;
+const READ_AHEAD_CHUNKS: usize = 4;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// The name of standard input, as for other commands.
-pub(crate) const STANDARD: &str = "-";
+pub(crate) const STDIO_PATH: &str = "-";
 
 /// Lines, without their ends.
-pub(crate) struct Lines {
-    parts: mpsc::Receiver<Vec<Bytes>>,
+pub(crate) struct LineReader {
+    chunks: mpsc::Receiver<Vec<Bytes>>,
     /// Why they were not read to the end.
-    broken: oneshot::Receiver<io::Error>,
+    error_rx: oneshot::Receiver<io::Error>,
     name: String,
 }
 
-impl Lines {
+impl LineReader {
     /// Those of a file, or of standard input if none is named, or `-`.
-    pub(crate) fn of(file: Option<PathBuf>) -> Result<Self, Failure> {
-        let file = file.filter(|file| file != Path::new(STANDARD));
+    pub(crate) fn open(file: Option<PathBuf>) -> Result<Self, Failure> {
+        let file = file.filter(|file| file != Path::new(STDIO_PATH));
         let name = match &file {
             Some(file) => file.display().to_string(),
             None => "standard input".to_owned(),
         };
-        let (part_read, parts) = mpsc::channel(AHEAD);
-        let (broke, broken) = oneshot::channel();
+        let (chunk_tx, chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
+        let (error_tx, error_rx) = oneshot::channel();
         let read = move || -> io::Result<()> {
             let source: Box<dyn Read> = match file {
                 Some(file) => Box::new(File::open(file)?),
                 None => Box::new(io::stdin().lock()),
             };
-            let mut source = BufReader::with_capacity(BUFFER, source);
-            let mut part = Vec::new();
+            let mut source = BufReader::with_capacity(BUFFER_BYTES, source);
+            let mut chunk = Vec::new();
             loop {
                 let mut line = Vec::new();
                 if source.read_until(b'\n', &mut line)? == 0 {
                     return Ok(());
                 }
                 line.pop_if(|last| *last == b'\n');
-                part.push(line.into());
+                chunk.push(line.into());
                 // Nobody waits for a line that is there because the next one is not.
-                let has_more = part.len() < BATCH && source.buffer().contains(&b'\n');
-                if !has_more && part_read.blocking_send(std::mem::take(&mut part)).is_err() {
+                let has_more = chunk.len() < MAX_BATCH_LINES && source.buffer().contains(&b'\n');
+                if !has_more && chunk_tx.blocking_send(std::mem::take(&mut chunk)).is_err() {
                     return Ok(());
                 }
             }
@@ -63,13 +63,13 @@ impl Lines {
         let reader = std::thread::Builder::new().spawn(move || {
             if let Err(error) = read() {
                 // Whoever does not ask any more does not need to know.
-                let _ = broke.send(error);
+                let _ = error_tx.send(error);
             }
         });
         match reader {
             Ok(_) => Ok(Self {
-                parts,
-                broken,
+                chunks,
+                error_rx,
                 name,
             }),
             Err(error) => Err(Failure::new(format!(
@@ -82,9 +82,9 @@ impl Lines {
     ///
     /// # Cancellation
     /// Safe.
-    pub(crate) async fn next(&mut self) -> Result<Vec<Bytes>, Failure> {
-        let Some(mut lines) = self.parts.recv().await else {
-            return match (&mut self.broken).await {
+    pub(crate) async fn next_batch(&mut self) -> Result<Vec<Bytes>, Failure> {
+        let Some(mut lines) = self.chunks.recv().await else {
+            return match (&mut self.error_rx).await {
                 Ok(error) => Err(Failure::new(format!(
                     "{} cannot be read: {error}",
                     self.name
@@ -93,9 +93,9 @@ impl Lines {
             };
         };
         let mut bytes: usize = lines.iter().map(Bytes::len).sum();
-        while lines.len() < BATCH
-            && bytes < BATCH_BYTES
-            && let Ok(more) = self.parts.try_recv()
+        while lines.len() < MAX_BATCH_LINES
+            && bytes < MAX_BATCH_BYTES
+            && let Ok(more) = self.chunks.try_recv()
         {
             bytes += more.iter().map(Bytes::len).sum::<usize>();
             lines.extend(more);

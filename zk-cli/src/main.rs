@@ -30,22 +30,22 @@ use arguments::Invocation;
 use failure::Failure;
 
 /// How long threads that still look up the names of servers may keep the process from its end.
-const LEFT_OVERS: Duration = Duration::from_millis(100);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn main() -> ExitCode {
-    if let Some(status) = hold::watchdog::on_duty() {
+    if let Some(status) = hold::watchdog::run_if_helper() {
         return status.into();
     }
-    match complete::answered() {
+    match complete::try_complete() {
         Ok(false) => {}
         Ok(true) => return 0.into(),
         Err(failure) => return failure.report().into(),
     }
-    let done = match arguments::read(std::env::args_os()) {
+    let result = match arguments::parse(std::env::args_os()) {
         Ok(invocation) => run(invocation),
         Err(failure) => Err(failure),
     };
-    done.unwrap_or_else(|failure| failure.report()).into()
+    result.unwrap_or_else(|failure| failure.report()).into()
 }
 
 /// The exit status.
@@ -62,11 +62,11 @@ fn run(
         .map_err(|error| {
             Failure::new(format!("no runtime: {error}; free some file descriptors"))
         })?;
-    let done = runtime.block_on(async {
-        let done = command.run(&session, &mut output).await;
+    let result = runtime.block_on(async {
+        let result = command.run(&session, &mut output).await;
         session.close().await;
-        done.map_err(|failure| failure.on(&session))
+        result.map_err(|failure| failure.with_chroot_hint(&session))
     });
-    runtime.shutdown_timeout(LEFT_OVERS);
-    done
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    result
 }

@@ -8,9 +8,10 @@ pub(crate) const HIDDEN: &str = "<hidden>";
 /// Returns whether an argument holds credentials, or suggests that another one does.
 pub(crate) fn suggests_credentials(argument: &str) -> bool {
     let argument = argument.to_ascii_lowercase();
-    let names = ["addauth", "digest", "--auth", "--to-auth"];
+    let keywords = ["addauth", "digest", "--auth", "--to-auth"];
     // `auth::cdrwa` is an ACL entry without a password.
-    let has_id = |(at, scheme): (usize, &str)| !argument[at + scheme.len()..].starts_with(':');
+    let has_id =
+        |(index, scheme): (usize, &str)| !argument[index + scheme.len()..].starts_with(':');
     // `scheme:user:password:perms`, also with a mistyped scheme.
     let is_acl_entry = |entry: &str| {
         let perms = entry.rsplit(':').next().unwrap_or_default();
@@ -18,7 +19,7 @@ pub(crate) fn suggests_credentials(argument: &str) -> bool {
             && !entry.starts_with("ip:")
             && perms.chars().all(|letter| "cdrwa".contains(letter))
     };
-    names.contains(&&*argument)
+    keywords.contains(&&*argument)
         || argument.starts_with("--auth=")
         || argument.starts_with("--to-auth=")
         || argument.contains("digest:")

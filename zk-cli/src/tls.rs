@@ -39,63 +39,76 @@ struct Store {
 
 /// What a file says.
 #[derive(Debug, Default)]
-struct Wanted {
+struct TlsSettings {
     is_secure: Option<bool>,
     /// Whether there is a line about TLS.
-    names_tls: bool,
-    key: Store,
-    trust: Store,
-    any_host: bool,
+    has_ssl_properties: bool,
+    key_store: Store,
+    trust_store: Store,
+    skip_hostname_verification: bool,
     protocol: Option<Versions>,
-    enabled: Option<Versions>,
+    enabled_protocols: Option<Versions>,
 }
 
 type Versions = Vec<&'static SupportedProtocolVersion>;
 
 /// What connections have to be like; nothing if they are without TLS.
-pub(crate) fn read(file: &Path) -> Result<Option<Arc<ClientConfig>>, Failure> {
-    let refused = |why: String| Failure::usage(format!("{}: {why}", file.display()));
+pub(crate) fn load_config(file: &Path) -> Result<Option<Arc<ClientConfig>>, Failure> {
+    let to_failure = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
     let bytes = std::fs::read(file)
-        .map_err(|error| refused(format!("{error}; name a file that can be read")))?;
+        .map_err(|error| to_failure(format!("{error}; name a file that can be read")))?;
     // As Java writes such files, each byte is a character.
     let text = String::from_utf8(bytes)
         .unwrap_or_else(|error| error.as_bytes().iter().copied().map(char::from).collect());
-    let mut wanted = Wanted::default();
-    for property in parse(&text).map_err(|error| refused(error.to_string()))? {
-        wanted.take(&property).map_err(|why| {
+    let mut settings = TlsSettings::default();
+    for property in parse(&text).map_err(|error| to_failure(error.to_string()))? {
+        settings.apply_property(&property).map_err(|reason| {
             // The value may be a password.
-            refused(format!("line {}: {}: {why}", property.line, property.key))
+            to_failure(format!(
+                "line {}: {}: {reason}",
+                property.line, property.key
+            ))
         })?;
     }
-    wanted.config().map_err(refused)
+    settings.into_client_config().map_err(to_failure)
 }
 
-impl Wanted {
-    fn take(&mut self, property: &Property) -> Result<(), String> {
+impl TlsSettings {
+    fn apply_property(&mut self, property: &Property) -> Result<(), String> {
         let value = property.value.trim();
-        let truth = || match value.to_ascii_lowercase().as_str() {
+        let parse_bool = || match value.to_ascii_lowercase().as_str() {
             "true" => Ok(true),
             "false" => Ok(false),
             _ => Err("expected true or false".to_owned()),
         };
-        let set = || Some(value).filter(|value| !value.is_empty());
+        let non_empty = || Some(value).filter(|value| !value.is_empty());
         let key = property.key.as_str();
-        self.names_tls |= key.starts_with("zookeeper.ssl.");
+        self.has_ssl_properties |= key.starts_with("zookeeper.ssl.");
         match key {
-            "zookeeper.client.secure" => self.is_secure = Some(truth()?),
-            "zookeeper.ssl.keyStore.location" => self.key.location = set().map(PathBuf::from),
-            "zookeeper.ssl.keyStore.type" => self.key.kind = set().map(str::to_uppercase),
-            "zookeeper.ssl.trustStore.location" => self.trust.location = set().map(PathBuf::from),
-            "zookeeper.ssl.trustStore.type" => self.trust.kind = set().map(str::to_uppercase),
-            "zookeeper.ssl.hostnameVerification" => self.any_host = !truth()?,
-            "zookeeper.ssl.protocol" => self.protocol = Some(versions(value)?),
+            "zookeeper.client.secure" => self.is_secure = Some(parse_bool()?),
+            "zookeeper.ssl.keyStore.location" => {
+                self.key_store.location = non_empty().map(PathBuf::from)
+            }
+            "zookeeper.ssl.keyStore.type" => {
+                self.key_store.kind = non_empty().map(str::to_uppercase)
+            }
+            "zookeeper.ssl.trustStore.location" => {
+                self.trust_store.location = non_empty().map(PathBuf::from)
+            }
+            "zookeeper.ssl.trustStore.type" => {
+                self.trust_store.kind = non_empty().map(str::to_uppercase)
+            }
+            "zookeeper.ssl.hostnameVerification" => {
+                self.skip_hostname_verification = !parse_bool()?
+            }
+            "zookeeper.ssl.protocol" => self.protocol = Some(parse_versions(value)?),
             "zookeeper.ssl.enabledProtocols" => {
-                let named = value.split(',').map(|name| versions(name.trim()));
-                self.enabled = Some(named.collect::<Result<Vec<_>, _>>()?.concat());
+                let parsed = value.split(',').map(|name| parse_versions(name.trim()));
+                self.enabled_protocols = Some(parsed.collect::<Result<Vec<_>, _>>()?.concat());
             }
             // Which of its own sockets a Java client takes.
             "zookeeper.clientCnxnSocket" => {}
-            "zookeeper.sasl.client" if !truth()? => {}
+            "zookeeper.sasl.client" if !parse_bool()? => {}
             "zookeeper.sasl.client" => return Err("zk has no SASL".to_owned()),
             // They mean nothing to a file that is not encrypted, and others are refused when they are read.
             "zookeeper.ssl.keyStore.password"
@@ -107,16 +120,17 @@ impl Wanted {
         Ok(())
     }
 
-    fn config(self) -> Result<Option<Arc<ClientConfig>>, String> {
+    fn into_client_config(self) -> Result<Option<Arc<ClientConfig>>, String> {
         match self.is_secure {
             Some(true) => {}
-            None if self.names_tls => {
-                let text = "TLS is described, and not asked for; add zookeeper.client.secure=true";
-                return Err(text.to_owned());
+            None if self.has_ssl_properties => {
+                let message =
+                    "TLS is described, and not asked for; add zookeeper.client.secure=true";
+                return Err(message.to_owned());
             }
             _ => return Ok(None),
         }
-        let Some(trusted) = self.trust.file()? else {
+        let Some(trust_file) = self.trust_store.into_pem_file()? else {
             return Err(
                 "nobody is trusted; add zookeeper.ssl.trustStore.location=FILE, which can be the system's own \
                  (/etc/ssl/certs/ca-certificates.crt on Debian)"
@@ -124,28 +138,32 @@ impl Wanted {
             );
         };
         let provider = Arc::new(crypto_provider());
-        let judge = Judge::new(&trusted, self.any_host, Arc::clone(&provider))?;
-        let versions = self.enabled.or(self.protocol);
-        let versions = versions.unwrap_or_else(|| ALL.to_vec());
+        let verifier = TrustStoreVerifier::new(
+            &trust_file,
+            self.skip_hostname_verification,
+            Arc::clone(&provider),
+        )?;
+        let versions = self.enabled_protocols.or(self.protocol);
+        let versions = versions.unwrap_or_else(|| ALL_VERSIONS.to_vec());
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&versions)
             .map_err(|error| error.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(judge));
-        let config = match self.key.file()? {
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let config = match self.key_store.into_pem_file()? {
             None => config.with_no_client_auth(),
-            Some(own) => {
-                let key = PrivateKeyDer::from_pem_file(&own).map_err(|_| {
+            Some(key_file) => {
+                let key = PrivateKeyDer::from_pem_file(&key_file).map_err(|_| {
                     format!(
                         "{} has no private key that zk can read; if it is encrypted, write it with `openssl pkey -in FILE -out PLAIN.pem`, and \
                          append the certificates to that",
-                        own.display()
+                        key_file.display()
                     )
                 })?;
-                let chain = certificates(&own)?;
+                let chain = load_certificates(&key_file)?;
                 let key = with_public_point(&key, &chain[0]).unwrap_or(key);
                 let config = config.with_client_auth_cert(chain, key);
-                config.map_err(|error| format!("{}: {error}", own.display()))?
+                config.map_err(|error| format!("{}: {error}", key_file.display()))?
             }
         };
         Ok(Some(Arc::new(config)))
@@ -154,19 +172,19 @@ impl Wanted {
 
 impl Store {
     /// The file, if there is one: in the PEM format.
-    fn file(self) -> Result<Option<PathBuf>, String> {
+    fn into_pem_file(self) -> Result<Option<PathBuf>, String> {
         let Some(file) = self.location else {
             return Ok(None);
         };
         // As in Java, the name says the kind where nothing else does.
-        let end = file.extension().unwrap_or_default().to_string_lossy();
-        let kind = match (self.kind, &*end.to_ascii_lowercase()) {
+        let extension = file.extension().unwrap_or_default().to_string_lossy();
+        let kind = match (self.kind, &*extension.to_ascii_lowercase()) {
             (Some(kind), _) => kind,
             (None, "jks") => "JKS".to_owned(),
             (None, "p12" | "pfx" | "pkcs12") => "PKCS12".to_owned(),
             (None, _) => "PEM".to_owned(),
         };
-        let how = match kind.as_str() {
+        let conversion = match kind.as_str() {
             "PEM" => return Ok(Some(file)),
             "PKCS12" => "",
             _ => {
@@ -175,7 +193,7 @@ impl Store {
         };
         Err(format!(
             "{} is a store of Java's ({kind}), and zk reads PEM files; write its certificates with `keytool -list -rfc -keystore STORE > \
-             FILE.pem`, and a key with its certificates with {how}`openssl pkcs12 -nodes -in NEW.p12 -out FILE.pem`",
+             FILE.pem`, and a key with its certificates with {conversion}`openssl pkcs12 -nodes -in NEW.p12 -out FILE.pem`",
             file.display()
         ))
     }
@@ -196,19 +214,19 @@ fn crypto_provider() -> CryptoProvider {
 }
 
 /// All that there are here. Java's `TLS` is any of them.
-const ALL: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
+const ALL_VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
 
-fn versions(name: &str) -> Result<Versions, String> {
+fn parse_versions(name: &str) -> Result<Versions, String> {
     match name {
-        "TLS" => Ok(ALL.to_vec()),
+        "TLS" => Ok(ALL_VERSIONS.to_vec()),
         "TLSv1.2" => Ok(vec![&TLS12]),
         "TLSv1.3" => Ok(vec![&TLS13]),
         _ => Err("zk has TLSv1.2 and TLSv1.3".to_owned()),
     }
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let unreadable = |why: &dyn std::fmt::Display| format!("{}: {why}", file.display());
+fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let unreadable = |reason: &dyn std::fmt::Display| format!("{}: {reason}", file.display());
     let found = CertificateDer::pem_file_iter(file).map_err(|error| unreadable(&error))?;
     let found: Result<Vec<_>, _> = found.collect();
     match found {
@@ -268,19 +286,23 @@ fn is_ca(certificate: &[u8]) -> x509_cert::der::Result<bool> {
 
 /// Decides whom to trust, as Java does.
 #[derive(Debug)]
-struct Judge {
+struct TrustStoreVerifier {
     /// Those of the trusted ones that may certify others. There need not be any.
-    authorities: Option<Arc<WebPkiServerVerifier>>,
+    ca_verifier: Option<Arc<WebPkiServerVerifier>>,
     /// A certificate that is among these needs no authority, whatever it was made for.
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
     /// Whether a certificate will do that names another host: `zookeeper.ssl.hostnameVerification=false`.
-    any_host: bool,
+    skip_hostname_verification: bool,
 }
 
-impl Judge {
-    fn new(file: &Path, any_host: bool, provider: Arc<CryptoProvider>) -> Result<Self, String> {
-        let trusted = certificates(file)?;
+impl TrustStoreVerifier {
+    fn new(
+        file: &Path,
+        skip_hostname_verification: bool,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, String> {
+        let trusted = load_certificates(file)?;
         let mut roots = RootCertStore::empty();
         // With the key of any other a server could be certified as every other one: the library takes each root for an authority.
         for (number, certificate) in (1..).zip(&trusted) {
@@ -296,7 +318,7 @@ impl Judge {
             }
         }
         let algorithms = provider.signature_verification_algorithms;
-        let authorities = match roots.is_empty() {
+        let ca_verifier = match roots.is_empty() {
             true => None,
             false => {
                 let roots = Arc::new(roots);
@@ -305,37 +327,37 @@ impl Judge {
             }
         };
         Ok(Self {
-            authorities,
+            ca_verifier,
             trusted,
             algorithms,
-            any_host,
+            skip_hostname_verification,
         })
     }
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for TrustStoreVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verdict = if self.trusted.contains(certificate) {
+        let result = if self.trusted.contains(certificate) {
             let certificate = ParsedCertificate::try_from(certificate)?;
             verify_server_name(&certificate, name).map(|()| ServerCertVerified::assertion())
-        } else if let Some(authorities) = &self.authorities {
+        } else if let Some(ca_verifier) = &self.ca_verifier {
             // The name is looked at last.
-            authorities.verify_server_cert(certificate, others, name, ocsp, now)
+            ca_verifier.verify_server_cert(certificate, intermediates, name, ocsp, now)
         } else {
             Err(CertificateError::UnknownIssuer.into())
         };
-        match verdict {
+        match result {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.any_host => Ok(ServerCertVerified::assertion()),
-            verdict => verdict,
+            )) if self.skip_hostname_verification => Ok(ServerCertVerified::assertion()),
+            result => result,
         }
     }
 
@@ -343,18 +365,18 @@ impl ServerCertVerifier for Judge {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

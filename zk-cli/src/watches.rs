@@ -12,12 +12,12 @@ use zk_client::{EventKind, OneshotWatch, PersistentWatch, WatchedEvent};
 
 use crate::command::watch;
 use crate::failure::Failure;
-use crate::output::{Answer, Output, answer};
+use crate::output::{Output, View, view};
 use crate::session::Session;
 
 /// What a watch is about, as `removewatches` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum WatchKind {
     /// A node's data.
     Data,
     /// The list of its children.
@@ -28,29 +28,29 @@ pub(crate) enum Kind {
 
 /// Tells what happens while something else is done.
 #[derive(Clone, Debug)]
-pub(crate) struct Teller {
+pub(crate) struct Notifier {
     output: Output,
     lines: mpsc::Sender<Vec<u8>>,
     /// Whether anybody wants to know.
-    pub(crate) is_on: Rc<Cell<bool>>,
+    pub(crate) is_enabled: Rc<Cell<bool>>,
 }
 
-impl Teller {
+impl Notifier {
     /// Whoever has the other end of `lines` writes them.
     pub(crate) fn new(output: Output, lines: mpsc::Sender<Vec<u8>>) -> Self {
-        let is_on = Rc::new(Cell::new(true));
+        let is_enabled = Rc::new(Cell::new(true));
         Self {
             output,
             lines,
-            is_on,
+            is_enabled,
         }
     }
 
     /// # Cancellation
     /// It may not be told then.
-    pub(crate) async fn tell(&self, answer: &dyn Answer) {
-        if self.is_on.get() {
-            let line = self.output.line(answer);
+    pub(crate) async fn notify(&self, view: &dyn View) {
+        if self.is_enabled.get() {
+            let line = self.output.render(view);
             // Nobody reads it when the shell ends.
             drop(self.lines.send(line).await);
         }
@@ -59,13 +59,13 @@ impl Teller {
 
 /// A watch that is set, and the task that waits for it.
 #[derive(Debug)]
-struct Watched {
+struct ActiveWatch {
     path: String,
-    kind: Kind,
+    kind: WatchKind,
     task: AbortHandle,
 }
 
-impl Drop for Watched {
+impl Drop for ActiveWatch {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -74,46 +74,48 @@ impl Drop for Watched {
 /// Those of a shell. Dropping them removes them.
 #[derive(Debug)]
 pub(crate) struct Watches {
-    pub(crate) teller: Teller,
-    all: RefCell<Vec<Watched>>,
+    pub(crate) notifier: Notifier,
+    active: RefCell<Vec<ActiveWatch>>,
 }
 
 impl Watches {
-    pub(crate) fn new(teller: Teller) -> Self {
-        let all = RefCell::default();
-        Self { teller, all }
+    pub(crate) fn new(notifier: Notifier) -> Self {
+        let active = RefCell::default();
+        Self { notifier, active }
     }
 
-    fn add(&self, path: &str, kind: Kind, told: impl Future<Output = ()> + 'static) {
-        let task = tokio::task::spawn_local(told).abort_handle();
+    fn add(&self, path: &str, kind: WatchKind, future: impl Future<Output = ()> + 'static) {
+        let task = tokio::task::spawn_local(future).abort_handle();
         let path = path.to_owned();
-        let mut all = self.all.borrow_mut();
-        all.retain(|watched| !watched.task.is_finished());
-        all.push(Watched { path, kind, task });
+        let mut active = self.active.borrow_mut();
+        active.retain(|watch| !watch.task.is_finished());
+        active.push(ActiveWatch { path, kind, task });
     }
 
     /// Tells each change from now on, also in later sessions.
-    pub(crate) fn keep(
+    pub(crate) fn add_persistent(
         &self,
         session: &Session,
         first: PersistentWatch,
         is_recursive: bool,
     ) -> Result<(), Failure> {
         let (client, path) = (session.client()?.clone(), first.path().to_string());
-        let (watched, teller) = (path.clone(), self.teller.clone());
-        self.add(&path, Kind::Persistent, async move {
+        let (watched_path, notifier) = (path.clone(), self.notifier.clone());
+        self.add(&path, WatchKind::Persistent, async move {
             let mut next = Some(first);
             while let Some(mut watch) = next {
                 while let Some(event) = watch.next().await {
-                    teller.tell(&told(&event)).await;
+                    notifier.notify(&event_view(&event)).await;
                 }
                 // The session is over. The next one has no watches yet, and whatever changes until it has is told as a gap.
                 let mut states = client.state_changes();
                 states.wait_for(|state| state.is_connected()).await;
-                next = watch::set(&client, &watched, is_recursive).await.ok();
+                next = watch::add_persistent_watch(&client, &watched_path, is_recursive)
+                    .await
+                    .ok();
                 if next.is_none() {
-                    let (event, path, zxid) = ("unwatched", watched.as_str(), None);
-                    teller.tell(&answer::Event { event, path, zxid }).await;
+                    let (event, path, zxid) = ("unwatched", watched_path.as_str(), None);
+                    notifier.notify(&view::Event { event, path, zxid }).await;
                 }
             }
         });
@@ -122,60 +124,60 @@ impl Watches {
 
     /// Removes all.
     pub(crate) fn clear(&self) {
-        self.all.borrow_mut().clear();
+        self.active.borrow_mut().clear();
     }
 
     /// Removes those of these kinds at a path, and says how many there were.
-    pub(crate) fn remove(&self, path: &str, kinds: &[Kind]) -> usize {
-        let mut all = self.all.borrow_mut();
-        all.retain(|watched| !watched.task.is_finished());
-        let before = all.len();
-        all.retain(|watched| watched.path != path || !kinds.contains(&watched.kind));
-        before - all.len()
+    pub(crate) fn remove(&self, path: &str, kinds: &[WatchKind]) -> usize {
+        let mut active = self.active.borrow_mut();
+        active.retain(|watch| !watch.task.is_finished());
+        let before = active.len();
+        active.retain(|watch| watch.path != path || !kinds.contains(&watch.kind));
+        before - active.len()
     }
 }
 
 /// Tells the event of a watch, if there is one: now, or in a shell when it comes.
-pub(crate) async fn follow(
+pub(crate) async fn report_watch(
     watch: Option<OneshotWatch>,
-    kind: Kind,
+    kind: WatchKind,
     session: &Session,
     output: &mut Output,
 ) -> Result<(), Failure> {
     match watch {
-        Some(watch) => follow_at(watch.path().to_string(), watch, kind, session, output).await,
+        Some(watch) => report_event(watch.path().to_string(), watch, kind, session, output).await,
         None => Ok(()),
     }
 }
 
 /// The same for any event at a path.
-pub(crate) async fn follow_at(
+pub(crate) async fn report_event(
     path: String,
     event: impl Future<Output = WatchedEvent> + 'static,
-    kind: Kind,
+    kind: WatchKind,
     session: &Session,
     output: &mut Output,
 ) -> Result<(), Failure> {
     if let Some(watches) = session.watches() {
-        let teller = watches.teller.clone();
+        let notifier = watches.notifier.clone();
         watches.add(&path, kind, async move {
-            teller.tell(&told(&event.await)).await;
+            notifier.notify(&event_view(&event.await)).await;
         });
         return Ok(());
     }
-    Ok(output.print(&told(&event.await))?)
+    Ok(output.print(&event_view(&event.await))?)
 }
 
 /// The words of `zk watch`.
-pub(crate) fn told(event: &WatchedEvent) -> answer::Event<'_> {
-    answer::Event {
+pub(crate) fn event_view(event: &WatchedEvent) -> view::Event<'_> {
+    view::Event {
         event: match event.kind {
             EventKind::Created => "created",
             EventKind::Deleted => "deleted",
             EventKind::DataChanged => "changed",
             EventKind::ChildrenChanged => "children",
             // After the end of a session the next watch begins with what may have been missed.
-            EventKind::Gap | EventKind::End => "gap",
+            EventKind::Gap | EventKind::Closed => "gap",
         },
         path: event.path.as_str(),
         zxid: event.zxid,

@@ -19,7 +19,7 @@ impl Client {
     /// let mut errors = client.background_errors();
     /// client.delete_in_background(zk_client::zpath!("/app")); // it has a child
     /// let error = errors.next().await.ok_or("the client is closed")?;
-    /// assert_eq!(error.what, "a background delete is given up");
+    /// assert_eq!(error.context, "a background delete is given up");
     /// # Ok(()) }
     /// ```
     ///
@@ -27,17 +27,17 @@ impl Client {
     /// wait for a slow reader; further ones are only in the log. The stream ends with the client.
     #[doc(alias("UnhandledErrorListener", "getUnhandledErrorListenable"))]
     pub fn background_errors(&self) -> BackgroundErrors {
-        self.listeners().add()
+        self.listeners().subscribe()
     }
 
     /// Writes an error to the log and gives it to all who [listen](Self::background_errors). For recipes, and for background work of your own.
     pub fn report_background_error(
         &self,
-        what: &'static str,
+        context: &'static str,
         error: impl StdError + Send + Sync + 'static,
     ) {
-        tracing::warn!(%error, "{what}");
+        tracing::warn!(%error, "{context}");
         let error = Arc::new(error);
-        self.listeners().tell(&BackgroundError { what, error });
+        self.listeners().notify(&BackgroundError { context, error });
     }
 }

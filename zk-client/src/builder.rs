@@ -10,47 +10,47 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
-use zk_proto::frame::DEFAULT_MAX_FRAME;
+use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::session::Secret;
 use zk_proto::{OpCode, ZPath};
 
 use crate::client::{Client, Shared, WeakClient};
 use crate::core::{Config, SessionCore, Time, check_credentials};
-use crate::driver::lane::lane;
-use crate::driver::mailbox::Sinks;
-use crate::driver::own_thread::OwnThread;
+use crate::driver::dedicated_thread::DedicatedThread;
+use crate::driver::mailbox::EventSinks;
 use crate::driver::publisher::Publisher;
+use crate::driver::request_queue::request_channel;
 #[cfg(feature = "rustls")]
 use crate::driver::tls::Tls;
 use crate::driver::transport::{Connector, Transport, time_is_paused};
-use crate::driver::{Driver, Ends, timekeeper};
+use crate::driver::{Driver, DriverChannels, watchdog};
 use crate::ensemble;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::hosts::{Host, Hosts};
-use crate::known::Known;
-use crate::listeners::Listeners;
+use crate::error_context::ErrorContext;
+use crate::hosts::{ConnectString, Host};
+use crate::listeners::ErrorListeners;
+use crate::liveness::Liveness;
 use crate::reaper::queue::Reaper;
 use crate::reaper::worker;
-use crate::retry::{Retries, Retry};
-use crate::servers::Servers;
-use crate::session::{History, SessionState};
-use crate::trust::Trust;
+use crate::retry::{Retry, RetryMode};
+use crate::servers::ServerList;
+use crate::session::{SessionState, StateHistory};
 use crate::view::View;
 
 /// Curator's defaults.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
-const CONNECT_PATIENCE: Duration = Duration::from_secs(15);
+const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Servers do not bound their answers; a node of the default limit fits many times, and so does a long list of children.
-const MAX_REPLY_BYTES: usize = 64 << 20;
+const DEFAULT_MAX_REPLY_BYTES: usize = 64 << 20;
 /// How much longer an answer may be than the request that wrote what it shows: its header and a node's metadata.
-const REPLY_SURPLUS_BYTES: usize = 1024;
+const REPLY_OVERHEAD_BYTES: usize = 1024;
 /// No frame can be longer.
-const LONGEST_FRAME: usize = i32::MAX as usize;
+const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 /// Enough to keep any connection busy; a full lane makes callers wait.
-const MAX_IN_FLIGHT: usize = 4096;
-const WAITING: usize = 1024;
+const DEFAULT_MAX_IN_FLIGHT: usize = 4096;
+const REQUEST_QUEUE_CAPACITY: usize = 1024;
 /// Spreads the clients of one server that went away, and is not felt.
-const RECONNECT_JITTER: Duration = Duration::from_millis(100);
+const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
 /// What happens after a session is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub enum ExpiryPolicy {
     /// are gone; the session id tells the two apart.
     NewSession,
     /// The client ends: all its requests fail from then on, as with ZooKeeper's own client.
-    End,
+    Close,
 }
 
 /// Options of a [`Client`]. From [`Client::builder`].
@@ -84,9 +84,9 @@ pub enum ExpiryPolicy {
 #[must_use = "a builder does nothing until it is connected"]
 #[doc(alias("CuratorFrameworkFactory", "ZKClientConfig"))]
 pub struct ClientBuilder {
-    hosts: Hosts,
+    connect_string: ConnectString,
     session_timeout: Duration,
-    connect_patience: Duration,
+    connection_timeout: Duration,
     allow_read_only: bool,
     quorum_heartbeat: bool,
     expiry: ExpiryPolicy,
@@ -97,8 +97,8 @@ pub struct ClientBuilder {
     reconnect_jitter: Duration,
     seed: Option<u64>,
     connector: Connector,
-    retries: Retries,
-    own_thread: bool,
+    retries: RetryMode,
+    dedicated_thread: bool,
     follow_ensemble: bool,
 }
 
@@ -106,7 +106,7 @@ impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Credentials hide themselves.
         f.debug_struct("ClientBuilder")
-            .field("hosts", &self.hosts)
+            .field("hosts", &self.connect_string)
             .field("session_timeout", &self.session_timeout)
             .field("allow_read_only", &self.allow_read_only)
             .field("quorum_heartbeat", &self.quorum_heartbeat)
@@ -160,33 +160,33 @@ impl Client {
 impl ClientBuilder {
     fn new(hosts: &str) -> Result<Self, Error> {
         Ok(Self {
-            hosts: Hosts::parse(hosts).map_err(Error::bad_hosts)?,
-            session_timeout: SESSION_TIMEOUT,
-            connect_patience: CONNECT_PATIENCE,
+            connect_string: ConnectString::parse(hosts).map_err(Error::bad_hosts)?,
+            session_timeout: DEFAULT_SESSION_TIMEOUT,
+            connection_timeout: DEFAULT_CONNECTION_TIMEOUT,
             allow_read_only: false,
             quorum_heartbeat: true,
             expiry: ExpiryPolicy::NewSession,
             credentials: Vec::new(),
-            max_request_bytes: DEFAULT_MAX_FRAME,
-            max_reply_bytes: MAX_REPLY_BYTES,
-            max_in_flight: MAX_IN_FLIGHT,
-            reconnect_jitter: RECONNECT_JITTER,
+            max_request_bytes: DEFAULT_MAX_FRAME_BYTES,
+            max_reply_bytes: DEFAULT_MAX_REPLY_BYTES,
+            max_in_flight: DEFAULT_MAX_IN_FLIGHT,
+            reconnect_jitter: DEFAULT_RECONNECT_JITTER,
             seed: None,
             connector: Connector::Tcp,
-            retries: Retries::default(),
-            own_thread: false,
+            retries: RetryMode::default(),
+            dedicated_thread: false,
             follow_ensemble: false,
         })
     }
 
     /// The servers of the connect string, in its order.
     pub fn hosts(&self) -> &[Host] {
-        &self.hosts.list
+        &self.connect_string.hosts
     }
 
     /// The chroot of the connect string; `/` if it has none.
     pub fn chroot(&self) -> ZPath<'_> {
-        self.hosts.chroot.as_path()
+        self.connect_string.chroot.as_path()
     }
 
     /// How long the servers keep the session when they hear nothing from the client: by default 60 seconds. From 1 ms to
@@ -208,8 +208,8 @@ impl ClientBuilder {
     /// `Duration::MAX` waits for ever. With `Duration::ZERO` requests fail at once without a connection; use
     /// [`start`](Self::start) then, because [`connect`](Self::connect) would fail at once too.
     #[doc(alias = "connectionTimeoutMs")]
-    pub fn connect_patience(mut self, patience: Duration) -> Self {
-        self.connect_patience = patience;
+    pub fn connection_timeout(mut self, timeout: Duration) -> Self {
+        self.connection_timeout = timeout;
         self
     }
 
@@ -217,13 +217,13 @@ impl ClientBuilder {
     /// client repeats what is safe for everybody: see [the page on retries](crate::retry#by-default).
     #[doc(alias("retryPolicy", "command_retry", "connection_retry"))]
     pub fn retry(mut self, retry: impl Into<Retry>) -> Self {
-        self.retries = Retries::Policy(retry.into());
+        self.retries = RetryMode::Policy(retry.into());
         self
     }
 
     /// The first error of each operation is final.
     pub fn without_retries(mut self) -> Self {
-        self.retries = Retries::Off;
+        self.retries = RetryMode::Off;
         self
     }
 
@@ -262,7 +262,7 @@ impl ClientBuilder {
 
     /// The longest request to send, in bytes: by default 1,048,575, the default limit of servers. A server closes the
     /// connection on a longer request, without an answer, and all requests on that connection fail. So a longer request
-    /// fails here instead, with [`RequestTooLong`](ErrorKind::RequestTooLong), and is not sent. Path, data, access list
+    /// fails here instead, with [`RequestTooLarge`](ErrorKind::RequestTooLarge), and is not sent. Path, data, access list
     /// and all operations of a transaction count.
     ///
     /// Set it no higher than `jute.maxbuffer` of every server, and of Java clients that read the same nodes.
@@ -275,7 +275,7 @@ impl ClientBuilder {
     /// The longest answer to accept, in bytes: by default 64 MiB, and always at least a kilobyte more than the [longest
     /// request](Self::max_request_bytes), so that the client can read what it writes. Servers do not limit their answers,
     /// such as a list of children. A longer answer is skipped without taking memory, and its request fails with
-    /// [`ReplyTooLong`](ErrorKind::ReplyTooLong).
+    /// [`ReplyTooLarge`](ErrorKind::ReplyTooLarge).
     #[doc(alias = "jute.maxbuffer")]
     pub fn max_reply_bytes(mut self, bytes: usize) -> Self {
         self.max_reply_bytes = bytes;
@@ -292,8 +292,8 @@ impl ClientBuilder {
     /// random, so that the clients of a server that failed do not all come back at the same moment. With tens of
     /// thousands of clients, choose a longer one. Later attempts wait longer, up to five seconds after all hosts were
     /// tried.
-    pub fn reconnect_jitter(mut self, longest: Duration) -> Self {
-        self.reconnect_jitter = longest;
+    pub fn reconnect_jitter(mut self, max_jitter: Duration) -> Self {
+        self.reconnect_jitter = max_jitter;
         self
     }
 
@@ -337,15 +337,15 @@ impl ClientBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let hosts = server.connect_string();
-    /// let client = zk_client::Client::builder(hosts)?.own_thread().connect().await?;
+    /// let client = zk_client::Client::builder(hosts)?.dedicated_thread().connect().await?;
     /// # client.close().await?;
     /// # Ok(()) }
     /// ```
     ///
     /// The thread has its own clock, so [`start`](Self::start) refuses this while tokio's time is paused.
     #[doc(alias("SendThread", "EventThread"))]
-    pub fn own_thread(mut self) -> Self {
-        self.own_thread = true;
+    pub fn dedicated_thread(mut self) -> Self {
+        self.dedicated_thread = true;
         self
     }
 
@@ -369,7 +369,7 @@ impl ClientBuilder {
     /// use zk_client::rustls::{ClientConfig, RootCertStore};
     ///
     /// let mut trusted = RootCertStore::empty();
-    /// trusted.add(CertificateDer::from_pem_file("ca.pem")?)?;
+    /// trusted.add_identity(CertificateDer::from_pem_file("ca.pem")?)?;
     /// let chain = CertificateDer::pem_file_iter("client.pem")?.collect::<Result<_, _>>()?;
     /// let key = PrivateKeyDer::from_pem_file("client.pem")?;
     /// // The provider of cryptography is the one that the program has installed, or the only one among its crates.
@@ -445,16 +445,18 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// Nobody takes the connection within the [patience](Self::connect_patience), or not with the TLS that this asks for.
+    /// Nobody takes the connection within the [patience](Self::connection_timeout), or not with the TLS that this asks for.
     ///
     /// # Cancellation
     ///
     /// Safe: the connection is closed.
     #[doc(alias("four letter words", "4lw"))]
     pub async fn open(&self, host: &Host) -> io::Result<Box<dyn Transport>> {
-        let opening = self.connector.open(host.clone(), self.connect_patience, 0);
-        match tokio::time::timeout(self.connect_patience, opening).await {
-            Ok(opened) => Ok(Box::new(opened?)),
+        let connecting = self
+            .connector
+            .open(host.clone(), self.connection_timeout, 0);
+        match tokio::time::timeout(self.connection_timeout, connecting).await {
+            Ok(result) => Ok(Box::new(result?)),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
@@ -464,7 +466,7 @@ impl ClientBuilder {
     /// # Errors
     ///
     /// [`Unreachable`](ErrorKind::Unreachable), with what was tried, when no server took the session within the
-    /// [patience](Self::connect_patience); [`AuthFailed`](ErrorKind::AuthFailed) when one refused the credentials; as
+    /// [patience](Self::connection_timeout); [`AuthFailed`](ErrorKind::AuthFailed) when one refused the credentials; as
     /// [`start`](Self::start).
     ///
     /// # Panics
@@ -476,15 +478,15 @@ impl ClientBuilder {
     /// Safe: nothing is left behind but, maybe, a session that closes itself.
     #[doc(alias = "blockUntilConnected")]
     pub async fn connect(self) -> Result<Client, Error> {
-        let patience = self.connect_patience;
+        let timeout = self.connection_timeout;
         let client = self.start()?;
         let failed = |kind| Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone);
         let mut states = client.state_changes();
-        let settled = states.wait_for(|state| {
+        let resolved = states.wait_for(|state| {
             state.is_connected() || matches!(state, SessionState::AuthFailed | SessionState::Closed)
         });
-        let Ok(state) = tokio::time::timeout(patience, settled).await else {
-            return Err(failed(client.unreachable(patience).await));
+        let Ok(state) = tokio::time::timeout(timeout, resolved).await else {
+            return Err(failed(client.unreachable_error(timeout).await));
         };
         match state {
             Some(SessionState::AuthFailed) => Err(failed(ErrorKind::AuthFailed)),
@@ -494,12 +496,12 @@ impl ClientBuilder {
     }
 
     /// Starts the client without waiting for a connection: requests wait for one, as long as the
-    /// [patience](Self::connect_patience) lasts.
+    /// [patience](Self::connection_timeout) lasts.
     ///
     /// # Errors
     ///
     /// A session timeout of nothing, or beyond what the protocol can say; credentials that are too long to be sent; no
-    /// [thread](Self::own_thread) to be had.
+    /// [thread](Self::dedicated_thread) to be had.
     ///
     /// # Panics
     ///
@@ -510,104 +512,113 @@ impl ClientBuilder {
             .filter(|timeout_ms| *timeout_ms > 0)
             .ok_or_else(|| {
                 let timeout = self.session_timeout;
-                refused(&*format!(
+                invalid_config(&*format!(
                     "a session timeout is 1 ms to 24 days, not {timeout:?}"
                 ))
             })?;
-        let own_thread = if self.own_thread {
+        let dedicated_thread = if self.dedicated_thread {
             if time_is_paused() {
-                return Err(refused(
+                return Err(invalid_config(
                     "tokio's time is paused, which a client on a thread of its own cannot see; leave out own_thread()",
                 ));
             }
-            Some(OwnThread::new().map_err(refused)?)
+            Some(DedicatedThread::new().map_err(invalid_config)?)
         } else {
             None
         };
-        let max_request = self.max_request_bytes.min(LONGEST_FRAME);
-        let known = Known::default();
+        let max_request_bytes = self.max_request_bytes.min(MAX_FRAME_BYTES);
+        let error_context = ErrorContext::default();
         for (scheme, auth) in &self.credentials {
-            check_credentials(scheme, auth, max_request)
+            check_credentials(scheme, auth, max_request_bytes)
                 .map_err(|kind| Error::new(OpCode::AUTH, None, kind, Outcome::NotDone))?;
-            known.add(scheme, auth);
+            error_context.add_identity(scheme, auth);
         }
         let config = Config {
-            hosts: self.hosts.list.iter().map(Host::to_string).collect(),
+            hosts: self
+                .connect_string
+                .hosts
+                .iter()
+                .map(Host::to_string)
+                .collect(),
             timeout_ms,
             allow_read_only: self.allow_read_only,
             quorum_heartbeat: self.quorum_heartbeat,
-            renew: self.expiry == ExpiryPolicy::NewSession,
+            renew_session: self.expiry == ExpiryPolicy::NewSession,
             credentials: self.credentials,
-            max_request,
-            max_reply: self
+            max_request_bytes,
+            max_reply_bytes: self
                 .max_reply_bytes
-                .max(max_request.saturating_add(REPLY_SURPLUS_BYTES)),
+                .max(max_request_bytes.saturating_add(REPLY_OVERHEAD_BYTES)),
             max_in_flight: self.max_in_flight,
-            patience_ms: in_ms(self.connect_patience),
-            jitter_ms: in_ms(self.reconnect_jitter),
+            connection_timeout_ms: saturating_millis(self.connection_timeout),
+            jitter_ms: saturating_millis(self.reconnect_jitter),
             seed: self.seed.unwrap_or_else(|| fastrand::u64(..)),
         };
-        let hosts: Arc<[Host]> = self.hosts.list.into();
+        let hosts: Arc<[Host]> = self.connect_string.hosts.into();
         let origin = Instant::now();
-        let (lane, requests) = lane(WAITING);
+        let (request_queue, requests) = request_channel(REQUEST_QUEUE_CAPACITY);
         // Unbounded, because `Drop` cannot wait: an entry for each watch that is given up, each close, and each connect that
         // ran out of patience. The task waits for nothing before it takes them.
-        let (control, control_end) = mpsc::unbounded_channel();
-        let (states_sender, states) = watch::channel(History::new());
-        let trust = Arc::new(Trust::new(origin));
-        trust.set_timeout(u64::try_from(timeout_ms).unwrap_or(0));
+        let (control, control_receiver) = mpsc::unbounded_channel();
+        let (states_sender, states) = watch::channel(StateHistory::new());
+        let liveness = Arc::new(Liveness::new(origin));
+        liveness.set_timeout(u64::try_from(timeout_ms).unwrap_or(0));
         let (credentials_sender, credentials) = watch::channel(None);
         let (reaper, jobs) = Reaper::new();
-        let uses = Arc::default();
+        let guards = Arc::default();
         let shared = Arc::new(Shared {
-            lane,
+            request_queue,
             control: control.clone(),
             reaper,
             states,
-            trust: Arc::clone(&trust),
+            liveness: Arc::clone(&liveness),
             credentials,
-            uses: Arc::clone(&uses),
-            known,
+            guards: Arc::clone(&guards),
+            error_context,
             #[cfg(feature = "gzip")]
-            max_reply: self.max_reply_bytes,
-            servers: Servers::new(Arc::clone(&hosts)),
-            listeners: Listeners::default(),
-            runtime: own_thread
+            max_reply_bytes: self.max_reply_bytes,
+            servers: ServerList::new(Arc::clone(&hosts)),
+            listeners: ErrorListeners::default(),
+            runtime: dedicated_thread
                 .as_ref()
-                .map_or_else(Handle::current, |own| own.handle().clone()),
+                .map_or_else(Handle::current, |thread| thread.handle().clone()),
         });
         let publisher = Arc::new(Publisher {
             states: states_sender,
-            trust,
+            liveness,
             credentials: credentials_sender,
-            sinks: Sinks::default(),
+            sinks: EventSinks::default(),
         });
         // The watchdog thread reads the system clock. Against a paused clock, it would expire
         // sessions whenever a test runs slowly or stops in a debugger.
         if !time_is_paused() {
-            timekeeper::look_after(shared.lane.lookout(), &publisher, self.connect_patience);
+            watchdog::register(
+                shared.request_queue.monitor(),
+                &publisher,
+                self.connection_timeout,
+            );
         }
-        let ends = Ends {
+        let channels = DriverChannels {
             requests,
-            control: control_end,
+            control: control_receiver,
             control_sender: control,
             publisher: Arc::clone(&publisher),
-            uses,
+            guards,
         };
         let core = SessionCore::new(Time(0), config);
-        let driver = Driver::new(core, hosts, self.connector, origin, ends);
-        let (driven, over) = oneshot::channel::<()>();
+        let driver = Driver::new(core, hosts, self.connector, origin, channels);
+        let (done_sender, done) = oneshot::channel::<()>();
         let session = async move {
             driver.run().await;
-            drop(driven);
+            drop(done_sender);
         };
         let worker = worker::run(jobs, WeakClient::new(&shared));
-        let follows = self.follow_ensemble;
-        let follower = WeakClient::new(&shared);
-        let listened = follower.clone();
-        let follower = async move {
-            if follows {
-                ensemble::follow(follower).await;
+        let follow_ensemble = self.follow_ensemble;
+        let tracker_client = WeakClient::new(&shared);
+        let weak_client = tracker_client.clone();
+        let ensemble_tracker = async move {
+            if follow_ensemble {
+                ensemble::follow(tracker_client).await;
             }
             std::future::pending::<()>().await;
         };
@@ -615,36 +626,37 @@ impl ClientBuilder {
             tokio::select! {
                 biased;
                 () = worker => {}
-                () = follower => {}
+                () = ensemble_tracker => {}
                 // A client that is over deletes nothing more, even if handles stay.
-                _ = over => {}
+                _ = done => {}
             }
-            if let Some(client) = listened.upgrade() {
+            if let Some(client) = weak_client.upgrade() {
                 client.listeners().close();
             }
         };
-        match own_thread {
+        match dedicated_thread {
             None => {
                 tokio::spawn(session);
                 tokio::spawn(worker);
             }
-            Some(own) => {
-                own.handle().spawn(worker);
-                own.run(session).map_err(refused)?;
+            Some(thread) => {
+                thread.handle().spawn(worker);
+                thread.run(session).map_err(invalid_config)?;
             }
         }
-        let view = View::of_chroot(self.hosts.chroot.as_path()).with_retries(self.retries);
+        let view =
+            View::from_chroot(self.connect_string.chroot.as_path()).with_retries(self.retries);
         Ok(Client::new(shared, view))
     }
 }
 
 /// No client, and why.
-fn refused(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-    let kind = ErrorKind::Refused(why.into().into());
+fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    let kind = ErrorKind::InvalidRequest(cause.into().into());
     Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone)
 }
 
-fn in_ms(duration: Duration) -> u64 {
+fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -653,7 +665,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn to_connect_can_be_spawned() {
+    fn connect_future_is_send() {
         fn spawnable(_: impl Future<Output = Result<Client, Error>> + Send) {}
         spawnable(Client::connect("localhost"));
         spawnable(Client::builder("localhost").unwrap().connect());

@@ -14,18 +14,18 @@ use tokio::time::Instant;
 use zk_proto::session::{Password, Secret};
 use zk_proto::{OpCode, SessionId};
 
-use crate::core::standstill_words;
-use crate::driver::farewell::{SessionUse, Uses};
-use crate::driver::lane::Entrance;
+use crate::core::stall_reason;
 use crate::driver::mailbox::Control;
+use crate::driver::request_queue::RequestSender;
+use crate::driver::shutdown::{GuardRegistry, SessionGuard};
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::known::Known;
-use crate::listeners::Listeners;
+use crate::error_context::ErrorContext;
+use crate::listeners::ErrorListeners;
+use crate::liveness::{Liveness, read_consistent};
 use crate::reaper::queue::Reaper;
-use crate::retry::Budget;
-use crate::servers::Servers;
-use crate::session::{History, SessionState, StateChanges};
-use crate::trust::{Trust, agreed};
+use crate::retry::RetryBudget;
+use crate::servers::ServerList;
+use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
 
 /// A session with ZooKeeper. A client is cheap to clone; all clones, and all views made of them, share one session.
@@ -52,7 +52,7 @@ use crate::view::View;
 /// that were submitted before. So the next process need not wait for the locks of this one. If answers are outstanding,
 /// this takes up to a tenth of a second, for all clients of the process together. From then on the state is
 /// [`Closed`](SessionState::Closed). If a thread still works under a lock, the session is closed when that [use of the
-/// session](Self::use_session) ends.
+/// session](Self::session_guard) ends.
 ///
 /// In these cases the session and its ephemeral nodes stay until the session timeout. Call `close` before where that
 /// matters:
@@ -78,7 +78,7 @@ use crate::view::View;
 ///   caller can say whether they may be done twice. Writes that waited behind them fail with the same error, as not done.
 ///   So if one of these writes was done, all earlier ones that were sent on its connection were done too.
 /// * Requests that were not sent wait for the next connection, in the next session if this one ends. After 15 seconds
-///   ([`connect_patience`](crate::ClientBuilder::connect_patience)) they fail with
+///   ([`connection_timeout`](crate::ClientBuilder::connection_timeout)) they fail with
 ///   [`Unreachable`](ErrorKind::Unreachable), as not done. Use [`with_session`](Self::with_session) for what must not
 ///   happen in another session.
 ///
@@ -87,7 +87,7 @@ use crate::view::View;
 /// client leaves it for another one.
 ///
 /// A request that is longer than servers accept ([`max_request_bytes`](crate::ClientBuilder::max_request_bytes)) fails
-/// with [`RequestTooLong`](ErrorKind::RequestTooLong) and is not sent.
+/// with [`RequestTooLarge`](ErrorKind::RequestTooLarge) and is not sent.
 ///
 /// # The runtime
 ///
@@ -99,7 +99,7 @@ use crate::view::View;
 /// hears nothing. That can happen on a runtime with several threads too, although one of them is free, because tokio does not always
 /// move a task, or the wait for sockets, away from a thread that is blocked. Then a warning in the log and
 /// [`loss_reason`](Self::loss_reason) say so. Move work that blocks to [`spawn_blocking`](tokio::task::spawn_blocking), or give the
-/// client a [thread of its own](crate::ClientBuilder::own_thread).
+/// client a [thread of its own](crate::ClientBuilder::dedicated_thread).
 ///
 /// Received data shares the memory of the connection's read buffer (32 KiB or more). Copy what you keep for long.
 #[derive(Clone, Debug)]
@@ -111,19 +111,19 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) lane: Entrance,
+    pub(crate) request_queue: RequestSender,
     pub(crate) control: mpsc::UnboundedSender<Control>,
     pub(crate) reaper: Reaper,
-    pub(crate) states: watch::Receiver<History>,
-    pub(crate) trust: Arc<Trust>,
+    pub(crate) states: watch::Receiver<StateHistory>,
+    pub(crate) liveness: Arc<Liveness>,
     pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
-    pub(crate) uses: Arc<Uses>,
-    pub(crate) known: Known,
+    pub(crate) guards: Arc<GuardRegistry>,
+    pub(crate) error_context: ErrorContext,
     /// How many bytes an answer may have.
     #[cfg(feature = "gzip")]
-    pub(crate) max_reply: usize,
-    pub(crate) servers: Servers,
-    pub(crate) listeners: Listeners,
+    pub(crate) max_reply_bytes: usize,
+    pub(crate) servers: ServerList,
+    pub(crate) listeners: ErrorListeners,
     /// On which the session's task runs.
     pub(crate) runtime: Handle,
 }
@@ -156,9 +156,9 @@ impl Client {
     /// [`state_changes`](Self::state_changes) follows the state.
     #[doc(alias("getState", "client_state"))]
     pub fn state(&self) -> SessionState {
-        let (state, is_over) = self.with_state(Trust::is_over);
+        let (state, is_expired) = self.with_state(Liveness::is_expired);
         match state.session_id() {
-            Some(session) if is_over => SessionState::Lost { session },
+            Some(session) if is_expired => SessionState::Lost { session },
             // Without the session's task nobody keeps the session, whatever was last said of it.
             Some(_) if self.shared.states.has_changed().is_err() => SessionState::Closed,
             _ => state,
@@ -194,8 +194,8 @@ impl Client {
     /// session timeout after the last answered request was sent, whichever is earlier. A server
     /// that is partitioned from its quorum keeps replying for a while, so use
     /// [`safe_for`](Self::safe_for) to decide whether a lock is still held.
-    pub fn trusted_for(&self) -> Duration {
-        match self.with_state(Trust::remaining) {
+    pub fn healthy_for(&self) -> Duration {
+        match self.with_state(Liveness::healthy_for) {
             (
                 SessionState::Connected {
                     read_only: false, ..
@@ -231,8 +231,8 @@ impl Client {
     ///
     /// What must never happen twice also needs a fencing token, checked where it takes effect.
     pub fn safe_for(&self) -> Duration {
-        let (state, safe) = self.with_state(Trust::safe);
-        match (state.session_id(), self.view.session()) {
+        let (state, safe) = self.with_state(Liveness::safe_for);
+        match (state.session_id(), self.view.pinned_session()) {
             (Some(current), pinned) if pinned.is_none_or(|pinned| pinned == current) => safe,
             _ => Duration::ZERO,
         }
@@ -243,13 +243,13 @@ impl Client {
     ///
     /// It says so if the client itself is the cause: its task could not run, because a thread of the runtime was blocked.
     pub fn loss_reason(&self, session: SessionId) -> Option<Arc<str>> {
-        let (known, latest) = {
+        let (recorded, latest) = {
             let states = self.shared.states.borrow();
-            (states.loss_of(session), states.latest())
+            (states.loss_reason(session), states.latest())
         };
-        known.or_else(|| {
-            let standstill_ms = self.shared.trust.standstill_ms()?;
-            (latest.session_id() == Some(session)).then(|| standstill_words(standstill_ms).into())
+        recorded.or_else(|| {
+            let stall_ms = self.shared.liveness.stall_ms()?;
+            (latest.session_id() == Some(session)).then(|| stall_reason(stall_ms).into())
         })
     }
 
@@ -258,10 +258,10 @@ impl Client {
     }
 
     /// The state with what the clock says of it.
-    fn with_state<T>(&self, look: impl Fn(&Trust) -> T) -> (SessionState, T) {
-        agreed(
+    fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
+        read_consistent(
             || self.shared.states.borrow().latest(),
-            || look(&self.shared.trust),
+            || read(&self.shared.liveness),
         )
     }
 
@@ -281,7 +281,7 @@ impl Client {
     #[doc(alias = "getSessionPasswd")]
     pub fn session_credentials(&self) -> Option<(SessionId, Password)> {
         let credentials = self.shared.credentials.borrow().clone();
-        credentials.filter(|_| !self.shared.trust.is_over())
+        credentials.filter(|_| !self.shared.liveness.is_expired())
     }
 
     /// Adds credentials to the session, on this connection and on every later one. For the usual scheme they are
@@ -315,21 +315,22 @@ impl Client {
         auth: impl Into<Bytes>,
     ) -> Result<(), Error> {
         let (scheme, auth) = (scheme.into(), Secret::from(auth.into()));
-        let lane = self.lane();
-        let Some(room) = lane.room().await else {
-            return Err(self.refusal(OpCode::AUTH, None));
+        let request_queue = self.request_queue();
+        let Some(permit) = request_queue.reserve().await else {
+            return Err(self.terminated_error(OpCode::AUTH, None));
         };
-        let known = (scheme.clone(), auth.clone());
-        let Some(mut ticket) = lane.add_auth(room, scheme, auth, Waker::noop()) else {
-            return Err(self.refusal(OpCode::AUTH, None));
+        let credential = (scheme.clone(), auth.clone());
+        let Some(mut pending) = request_queue.add_auth(permit, scheme, auth, Waker::noop()) else {
+            return Err(self.terminated_error(OpCode::AUTH, None));
         };
-        self.known().add(&known.0, &known.1);
-        match poll_fn(|cx| ticket.poll_answer(cx)).await {
-            Some(answer) => answer
+        self.error_context()
+            .add_identity(&credential.0, &credential.1);
+        match poll_fn(|cx| pending.poll_reply(cx)).await {
+            Some(result) => result
                 .map(drop)
-                .map_err(|error| error.about(OpCode::AUTH, None)),
+                .map_err(|error| error.with_op_and_path(OpCode::AUTH, None)),
             // The runtime was shut down under the task.
-            None => Err(self.closed(OpCode::AUTH, None, Outcome::Unknown)),
+            None => Err(self.closed_error(OpCode::AUTH, None, Outcome::Unknown)),
         }
     }
 
@@ -337,7 +338,7 @@ impl Client {
     /// [asked for](crate::ClientBuilder::session_timeout).
     #[doc(alias = "getSessionTimeout")]
     pub fn session_timeout(&self) -> Duration {
-        self.shared.trust.timeout()
+        self.shared.liveness.timeout()
     }
 
     /// Ends the session at the server, after all requests that were submitted before. Its ephemeral nodes and watches go
@@ -354,24 +355,26 @@ impl Client {
     /// Once the future was polled, the client closes.
     #[doc(alias = "stop")]
     pub async fn close(&self) -> Result<(), Error> {
-        let Shared { trust, control, .. } = &*self.shared;
-        let stands_still = trust.stands_still().notified();
-        let (closer, closed) = oneshot::channel();
-        if control.send(Control::Close(closer)).is_ok() {
-            self.lane().expect_turn();
+        let Shared {
+            liveness, control, ..
+        } = &*self.shared;
+        let stalled = liveness.stalled().notified();
+        let (close_waiter, closed) = oneshot::channel();
+        if control.send(Control::Close(close_waiter)).is_ok() {
+            self.request_queue().expect_turn();
             tokio::select! {
                 biased;
                 // Nothing is sent: the other end goes when all is over.
                 _ = closed => {}
-                () = stands_still => {}
+                () = stalled => {}
             }
         }
-        if trust.is_end_confirmed() {
+        if liveness.is_close_confirmed() {
             return Ok(());
         }
-        let why = "no server has confirmed the end of the session, which comes by its timeout at the latest";
+        let reason = "no server has confirmed the end of the session, which comes by its timeout at the latest";
         let lost = Error::connection_lost(OpCode::CLOSE_SESSION, None, Outcome::Unknown);
-        Err(lost.because(Some(why.into())))
+        Err(lost.with_reason(Some(reason.into())))
     }
 
     /// Marks the session as used, for example by work under a lock, until the returned value is dropped.
@@ -381,37 +384,41 @@ impl Client {
     /// the session is closed when the last use ends. [`close`](Self::close) does not wait for uses.
     ///
     /// The guards of `zk-recipes` call this while they run work.
-    pub fn use_session(&self) -> SessionUse {
-        SessionUse::begin(&self.shared.uses)
+    pub fn session_guard(&self) -> SessionGuard {
+        SessionGuard::new(&self.shared.guards)
     }
 
     /// The error of somebody who waited that long for a connection.
-    pub(crate) async fn unreachable(&self, waited: Duration) -> ErrorKind {
-        let (asker, words) = oneshot::channel();
+    pub(crate) async fn unreachable_error(&self, waited: Duration) -> ErrorKind {
+        let (sender, receiver) = oneshot::channel();
         let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
         // A task that has ended answers neither.
-        drop(self.shared.control.send(Control::Tried(waited_ms, asker)));
-        match words.await {
-            Ok(words) => ErrorKind::Unreachable(words),
+        drop(
+            self.shared
+                .control
+                .send(Control::UnreachableReason(waited_ms, sender)),
+        );
+        match receiver.await {
+            Ok(reason) => ErrorKind::Unreachable(reason),
             Err(_) => ErrorKind::Closed,
         }
     }
 
     #[cfg(feature = "gzip")]
-    pub(crate) fn max_reply(&self) -> usize {
-        self.shared.max_reply
+    pub(crate) fn max_reply_bytes(&self) -> usize {
+        self.shared.max_reply_bytes
     }
 
-    pub(crate) fn known(&self) -> &Known {
-        &self.shared.known
+    pub(crate) fn error_context(&self) -> &ErrorContext {
+        &self.shared.error_context
     }
 
-    pub(crate) fn servers(&self) -> &Servers {
+    pub(crate) fn servers(&self) -> &ServerList {
         &self.shared.servers
     }
 
     /// Those who want to know what fails in the background.
-    pub(crate) fn listeners(&self) -> &Listeners {
+    pub(crate) fn listeners(&self) -> &ErrorListeners {
         &self.shared.listeners
     }
 
@@ -421,44 +428,46 @@ impl Client {
     }
 
     /// The way to the session's task.
-    pub(crate) fn lane(&self) -> &Entrance {
-        &self.shared.lane
+    pub(crate) fn request_queue(&self) -> &RequestSender {
+        &self.shared.request_queue
     }
 
-    /// How often requests were lost so far; see [`Trust::losses`].
-    pub(crate) fn losses(&self) -> u64 {
-        self.shared.trust.losses()
+    /// How often requests were lost so far; see [`Liveness::loss_count`].
+    pub(crate) fn loss_count(&self) -> u64 {
+        self.shared.liveness.loss_count()
     }
 
     /// The error of what the task does not take any more.
-    pub(crate) fn refusal(&self, op: OpCode, path: Option<String>) -> Error {
+    pub(crate) fn terminated_error(&self, op: OpCode, path: Option<String>) -> Error {
         let kind = match self.shared.states.borrow().latest() {
             SessionState::AuthFailed => ErrorKind::AuthFailed,
             SessionState::Lost { .. } => ErrorKind::SessionExpired,
-            _ => return self.closed(op, path, Outcome::NotDone),
+            _ => return self.closed_error(op, path, Outcome::NotDone),
         };
-        Error::new(op, path, kind, Outcome::NotDone).for_good()
+        Error::new(op, path, kind, Outcome::NotDone).permanent()
     }
 
     /// The error of a client that has ended.
-    pub(crate) fn closed(&self, op: OpCode, path: Option<String>, outcome: Outcome) -> Error {
-        let error = Error::new(op, path, ErrorKind::Closed, outcome).for_good();
-        if self.shared.trust.has_left() {
-            error.without_runtime()
+    pub(crate) fn closed_error(&self, op: OpCode, path: Option<String>, outcome: Outcome) -> Error {
+        let error = Error::new(op, path, ErrorKind::Closed, outcome).permanent();
+        if self.shared.liveness.is_runtime_shut_down() {
+            error.with_runtime_shutdown_reason()
         } else {
             error
         }
     }
 
     /// Attempts and time of one call that begins now.
-    pub(crate) fn budget(&self) -> Budget {
-        self.budget_since(self.view.retries().begin())
+    pub(crate) fn retry_budget(&self) -> RetryBudget {
+        self.retry_budget_since(self.view.retries().start_time())
     }
 
-    /// The same for a call whose beginning was [noted](crate::retry::Retries::begin).
-    pub(crate) fn budget_since(&self, begun: Option<Instant>) -> Budget {
-        let Shared { runtime, trust, .. } = &*self.shared;
-        Budget::new(self.view.retries(), begun, runtime, trust)
+    /// The same for a call whose beginning was [noted](crate::retry::RetryMode::start_time).
+    pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
+        let Shared {
+            runtime, liveness, ..
+        } = &*self.shared;
+        RetryBudget::new(self.view.retries(), started_at, runtime, liveness)
     }
 
     pub(crate) fn view(&self) -> &View {

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_what_java_generates() {
+    fn digest_matches_java_generate_digest() {
         // The example of ZooKeeper's documentation for the super user.
         assert_eq!(
             digest_id("super", "test").id,

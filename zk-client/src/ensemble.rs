@@ -1,6 +1,6 @@
 //! The servers that a client knows: the present list, another one at run time, and the ensemble's own list in `/zookeeper/config`.
 //!
-//! What a new list does to the connection is decided in `core::moving`.
+//! What a new list does to the connection is decided in `core::rebalance`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use zk_proto::SessionId;
 use crate::client::{Client, WeakClient};
 use crate::driver::mailbox::Control;
 use crate::error::Error;
-use crate::hosts::{Host, Hosts, HostsError};
-use crate::ops::CONFIG;
+use crate::hosts::{ConnectString, Host, HostsError};
+use crate::ops::CONFIG_PATH;
 
 /// Before the ensemble's configuration is asked for again, if a server did not give it.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
     /// The servers that this client knows now: those of the connect string, or of the last [`update_hosts`](Self::update_hosts), or with
     /// [`follow_ensemble`](crate::ClientBuilder::follow_ensemble) the members of the ensemble.
     #[doc(alias("getCurrentConnectionString", "getConnectionString"))]
     pub fn hosts(&self) -> Vec<Host> {
-        self.servers().now().to_vec()
+        self.servers().current().to_vec()
     }
 
     /// Replaces the list of servers, when members have joined the ensemble or left it. The session goes on.
@@ -50,28 +50,28 @@ impl Client {
     /// [`BadHosts`](crate::ErrorKind::BadHosts): the connect string is malformed, or has another chroot. Nothing has changed then.
     #[doc(alias("updateServerList", "setConnectionString", "set_hosts"))]
     pub fn update_hosts(&self, hosts: impl AsRef<str>) -> Result<(), Error> {
-        let hosts = Hosts::parse(hosts.as_ref()).map_err(Error::bad_hosts)?;
-        let own = self.view().chroot();
-        if !hosts.chroot.as_path().is_root() && hosts.chroot.as_str() != own {
-            let error = HostsError::OtherChroot(hosts.chroot.to_string(), own.to_owned());
+        let parsed = ConnectString::parse(hosts.as_ref()).map_err(Error::bad_hosts)?;
+        let chroot = self.view().chroot();
+        if !parsed.chroot.as_path().is_root() && parsed.chroot.as_str() != chroot {
+            let error = HostsError::ChrootMismatch(parsed.chroot.to_string(), chroot.to_owned());
             return Err(Error::bad_hosts(error));
         }
-        self.replace_hosts(hosts.list);
+        self.replace_hosts(parsed.hosts);
         Ok(())
     }
 
     fn replace_hosts(&self, mut hosts: Vec<Host>) {
         // One that is named twice is not two servers.
-        for at in (1..hosts.len()).rev() {
-            if hosts[..at].contains(&hosts[at]) {
-                hosts.remove(at);
+        for index in (1..hosts.len()).rev() {
+            if hosts[..index].contains(&hosts[index]) {
+                hosts.remove(index);
             }
         }
         self.servers().replace(hosts, |hosts| {
             let names: Vec<_> = hosts.iter().map(Host::to_string).collect();
             tracing::info!(hosts = names.join(","), "another list of servers");
             // A client that is over has no servers.
-            let _ = self.control().send(Control::Hosts(hosts));
+            let _ = self.control().send(Control::UpdateHosts(hosts));
         });
     }
 }
@@ -84,12 +84,12 @@ impl Host {
     /// and would leave it for whatever runs on their own host.
     ///
     /// ```
-    /// let hosts = zk_client::Host::of_ensemble("server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0");
+    /// let hosts = zk_client::Host::from_ensemble_config("server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0");
     /// assert_eq!(hosts[0].to_string(), "zk1:2181");
     /// ```
     #[must_use]
     #[doc(alias("getClientConfigStr", "configToConnectionString"))]
-    pub fn of_ensemble(config: &str) -> Vec<Self> {
+    pub fn from_ensemble_config(config: &str) -> Vec<Self> {
         let members = config.lines().filter_map(|line| {
             let (key, member) = line.split_once('=')?;
             key.trim().strip_prefix("server.")?;
@@ -100,8 +100,8 @@ impl Host {
                 None => ("0.0.0.0", client.trim()),
             };
             let port = port.parse().ok().filter(|port| *port != 0)?;
-            let name = bare(name);
-            let name = if is_any(name) {
+            let name = strip_brackets(name);
+            let name = if is_wildcard(name) {
                 member_host(addresses)?
             } else {
                 name
@@ -112,7 +112,7 @@ impl Host {
             })
         });
         let hosts: Vec<_> = members.collect();
-        match hosts.iter().any(|host| is_any(&host.name)) {
+        match hosts.iter().any(|host| is_wildcard(&host.name)) {
             true => Vec::new(),
             false => hosts,
         }
@@ -120,7 +120,7 @@ impl Host {
 }
 
 /// Whether it stands for all addresses of a host.
-fn is_any(name: &str) -> bool {
+fn is_wildcard(name: &str) -> bool {
     let address = name.parse();
     address.is_ok_and(|address: IpAddr| address.is_unspecified())
 }
@@ -139,15 +139,15 @@ fn version(config: &str) -> u64 {
 /// Without reconfiguration each has its own list, and may know itself, or others, by other names than they do. Whoever took each list would be sent
 /// from one member to the next for ever.
 #[derive(Default)]
-struct Said {
+struct SeenConfigs {
     session: SessionId,
     version: u64,
     lists: Vec<Vec<Host>>,
 }
 
-impl Said {
+impl SeenConfigs {
     /// Whether this list is not older than the last one, and was not taken before.
-    fn is_news(&mut self, session: SessionId, version: u64, hosts: &[Host]) -> bool {
+    fn insert(&mut self, session: SessionId, version: u64, hosts: &[Host]) -> bool {
         if session != self.session || version > self.version {
             *self = Self {
                 session,
@@ -155,11 +155,11 @@ impl Said {
                 lists: Vec::new(),
             };
         }
-        let is_news = version == self.version && !self.lists.iter().any(|list| list == hosts);
-        if is_news {
+        let is_new = version == self.version && !self.lists.iter().any(|list| list == hosts);
+        if is_new {
             self.lists.push(hosts.to_vec());
         }
-        is_news
+        is_new
     }
 }
 
@@ -173,7 +173,7 @@ fn member_host(addresses: &str) -> Option<&str> {
 }
 
 /// Without the brackets of an IPv6 address.
-fn bare(name: &str) -> &str {
+fn strip_brackets(name: &str) -> &str {
     let inner = name
         .strip_prefix('[')
         .and_then(|name| name.strip_suffix(']'));
@@ -185,7 +185,7 @@ fn bare(name: &str) -> &str {
 /// It reads again after each connection: the members of an ensemble without reconfiguration have each their own configuration, which changes when they
 /// are restarted, and no watch tells of that.
 pub(crate) async fn follow(client: WeakClient) {
-    let mut said = Said::default();
+    let mut seen = SeenConfigs::default();
     loop {
         let Some(mut states) = client.upgrade().map(|client| client.state_changes()) else {
             return;
@@ -198,17 +198,17 @@ pub(crate) async fn follow(client: WeakClient) {
         let read = tokio::select! {
             biased;
             // This handle sees the whole tree, whatever the chroot.
-            read = strong.get_data(CONFIG).watch().send() => read,
+            read = strong.get_data(CONFIG_PATH).watch().send() => read,
             // Whoever lets the client go meanwhile must not wait for the next connection.
             _ = states.wait_for(|state| !state.is_connected()) => continue,
         };
         let changed = match read {
             Ok((config, changed)) => {
                 let config = String::from_utf8_lossy(&config.data);
-                let hosts = Host::of_ensemble(&config);
+                let hosts = Host::from_ensemble_config(&config);
                 if hosts.is_empty() {
                     tracing::debug!("the ensemble's configuration names no addresses for clients");
-                } else if said.is_news(strong.session_id(), version(&config), &hosts) {
+                } else if seen.insert(strong.session_id(), version(&config), &hosts) {
                     strong.replace_hosts(hosts);
                 }
                 changed
@@ -216,7 +216,7 @@ pub(crate) async fn follow(client: WeakClient) {
             Err(error) if error.is_transient() => {
                 drop(strong);
                 // It may be busy.
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             Err(error) => {
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_has_an_address_for_clients() {
+    fn parses_client_addresses_from_ensemble_config() {
         for (config, expected) in [
             (
                 "server.1=a:2888:3888:participant;10.0.0.1:2181\nserver.2=b:2888:3888:observer;zk2:2182\nversion=0",
@@ -262,7 +262,7 @@ mod tests {
             ("server.1=a:1:2;x:0\nserver.2=a:1:2;\ngroup.1=1:2;3", ""),
             ("", ""),
         ] {
-            let hosts: Vec<_> = Host::of_ensemble(config)
+            let hosts: Vec<_> = Host::from_ensemble_config(config)
                 .iter()
                 .map(Host::to_string)
                 .collect();
@@ -271,10 +271,10 @@ mod tests {
     }
 
     #[test]
-    fn members_that_do_not_agree_are_each_heard_once() {
+    fn conflicting_configs_are_each_applied_once() {
         let config = "server.1=a:1:2;3\nversion=10000000a";
         assert_eq!((version(config), version("")), (0x1_0000_000a, 0));
-        let (mut said, one, other) = (Said::default(), SessionId(1), SessionId(2));
+        let (mut seen, one, other) = (SeenConfigs::default(), SessionId(1), SessionId(2));
         let list = |names: &str| {
             let hosts = names.split(',').map(|name| Host {
                 name: name.to_owned(),
@@ -282,7 +282,7 @@ mod tests {
             });
             hosts.collect::<Vec<_>>()
         };
-        for (session, version, names, is_news) in [
+        for (session, version, names, is_new) in [
             (one, 0, "a,b", true),
             (one, 0, "a,c", true),
             (one, 0, "a,b", false),
@@ -295,8 +295,8 @@ mod tests {
             // The ensemble may have been made anew.
             (other, 0, "a,b", true),
         ] {
-            let told = said.is_news(session, version, &list(names));
-            assert_eq!(told, is_news, "{version} {names}");
+            let inserted = seen.insert(session, version, &list(names));
+            assert_eq!(inserted, is_new, "{version} {names}");
         }
     }
 }

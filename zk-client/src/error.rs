@@ -1,6 +1,6 @@
 //! The one error of this crate: which operation, on which path, why, and what is known of its outcome.
 //!
-//! Pure. It must not know requests or connections; who makes an error says what it means. Its words are in `text`.
+//! Pure. It must not know requests or connections; who makes an error says what it means. Its words are in `display`.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -10,9 +10,9 @@ use zk_proto::{DecodeError, ErrorCode, OpCode, PathError};
 
 use crate::hosts::HostsError;
 
-mod text;
+mod display;
 
-pub(crate) use text::Method;
+pub(crate) use display::MethodName;
 
 /// What is known of a failed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum ErrorKind {
     /// The connection was lost before the answer. The session may live on.
     #[doc(alias("ConnectionLossException", "ConnectionLoss", "ConnectionDropped"))]
     ConnectionLost,
-    /// No server took the session for as long as a request may [wait](crate::ClientBuilder::connect_patience). With what
+    /// No server took the session for as long as a request may [wait](crate::ClientBuilder::connection_timeout). With what
     /// was tried, host by host, for people to read.
     Unreachable(Arc<str>),
     /// The session ended before the answer.
@@ -54,7 +54,7 @@ pub enum ErrorKind {
     BadPath(PathError),
     /// The request is longer than a server takes, which would close the connection; it was not sent. In bytes, with the
     /// limit: [`max_request_bytes`](crate::ClientBuilder::max_request_bytes).
-    RequestTooLong {
+    RequestTooLarge {
         /// The request; for a read that watches, at least what it takes to set the watch again after a reconnect.
         bytes: usize,
         /// The longest that is sent.
@@ -62,7 +62,7 @@ pub enum ErrorKind {
     },
     /// The answer is longer than this client takes; it was passed over, and the connection goes on. In bytes, with the
     /// limit: [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes).
-    ReplyTooLong {
+    ReplyTooLarge {
         /// The answer.
         bytes: usize,
         /// The longest that is taken.
@@ -72,7 +72,7 @@ pub enum ErrorKind {
     /// feature `gzip`.
     BadGzip(Arc<str>),
     /// The request contradicts itself; nothing was sent.
-    Refused(Arc<dyn StdError + Send + Sync>),
+    InvalidRequest(Arc<dyn StdError + Send + Sync>),
     /// The connect string is malformed.
     BadHosts(HostsError),
     /// The server broke the protocol.
@@ -89,10 +89,10 @@ pub enum ErrorKind {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use zk_client::Outcome;
-/// use zk_server_lite::{AfterSwallow, Operation};
+/// use zk_server_lite::{AfterDrop, Operation};
 ///
 /// // The server executes the next create, and the connection ends before the reply.
-/// server.swallow_next_reply(Operation::Create, AfterSwallow::Cut);
+/// server.drop_next_reply(Operation::Create, AfterDrop::Close);
 /// let error = client.create("/order-7", "paid").await.unwrap_err();
 /// assert_eq!(error.outcome(), Outcome::Unknown); // look before you repeat it
 ///
@@ -102,21 +102,21 @@ pub enum ErrorKind {
 /// ```
 #[derive(Clone)]
 #[doc(alias("KeeperException", "KazooException", "ZookeeperError"))]
-pub struct Error(Box<Failed>);
+pub struct Error(Box<ErrorInner>);
 
 /// On the heap, so that what goes well need not carry room for it.
 #[derive(Clone, Debug)]
-struct Failed {
+struct ErrorInner {
     op: OpCode,
     path: Option<String>,
     kind: ErrorKind,
     outcome: Outcome,
     /// Why the connection was lost, in words.
-    why: Option<Arc<str>>,
+    reason: Option<Arc<str>>,
     /// No repetition can do better: the client, or the only session that the request was for, is over.
-    for_good: bool,
+    permanent: bool,
     /// Which operation of a multi it was, from 0, and of how many.
-    within: Option<(usize, usize)>,
+    multi_position: Option<(usize, usize)>,
     hints: Hints,
 }
 
@@ -126,7 +126,7 @@ struct Hints {
     /// The method, where the operation's code does not tell.
     method: Option<&'static str>,
     /// The version that was asked for.
-    version: Option<i64>,
+    expected_version: Option<i64>,
     /// As whom the client is known to servers; empty for nobody.
     identities: Option<Vec<String>>,
     /// The chroot, if it is that which does not exist.
@@ -202,11 +202,11 @@ impl Error {
     }
 
     /// Whether the same operation may succeed later by itself (Curator's list: connection lost or not there, session expired or
-    /// moved, timeouts of the server, and a throttled request). Not with a client that [ends](crate::ExpiryPolicy::End) with its
+    /// moved, timeouts of the server, and a throttled request). Not with a client that [ends](crate::ExpiryPolicy::Close) with its
     /// session. Whether it may be *repeated* depends on [`outcome`](Self::outcome) as well.
     pub fn is_transient(&self) -> bool {
         match self.0.kind {
-            _ if self.0.for_good => false,
+            _ if self.0.permanent => false,
             ErrorKind::ConnectionLost | ErrorKind::Unreachable(_) | ErrorKind::SessionExpired => {
                 true
             }
@@ -242,64 +242,64 @@ impl Error {
     }
 
     pub(crate) fn new(op: OpCode, path: Option<String>, kind: ErrorKind, outcome: Outcome) -> Self {
-        Self(Box::new(Failed {
+        Self(Box::new(ErrorInner {
             op,
             path,
             kind,
             outcome,
-            why: None,
-            for_good: false,
-            within: None,
+            reason: None,
+            permanent: false,
+            multi_position: None,
             hints: Hints::default(),
         }))
     }
 
     /// Of a client whose runtime has ended.
-    pub(crate) fn without_runtime(self) -> Self {
-        let why = "the runtime on which it was started has ended, as each #[tokio::test] has one of its own; start a client on the \
+    pub(crate) fn with_runtime_shutdown_reason(self) -> Self {
+        let reason = "the runtime on which it was started has ended, as each #[tokio::test] has one of its own; start a client on the \
                    runtime that uses it";
-        self.because(Some(why.into()))
+        self.with_reason(Some(reason.into()))
     }
 
     /// That no repetition can mend.
-    pub(crate) fn for_good(mut self) -> Self {
-        self.0.for_good = true;
+    pub(crate) fn permanent(mut self) -> Self {
+        self.0.permanent = true;
         self
     }
 
     /// As the error of one operation of a multi, from 0, of so many.
-    pub(crate) fn within(mut self, index: usize, count: usize) -> Self {
-        self.0.within = Some((index, count));
+    pub(crate) fn with_multi_position(mut self, index: usize, count: usize) -> Self {
+        self.0.multi_position = Some((index, count));
         self
     }
 
     /// As the error of a method that is no operation of its own.
-    pub(crate) fn of_method(mut self, method: &'static str) -> Self {
+    pub(crate) fn with_method(mut self, method: &'static str) -> Self {
         self.0.hints.method = Some(method);
         self
     }
 
     /// Of an operation that was to find this version; -1 is any.
-    pub(crate) fn asked_for(mut self, version: impl Into<i64>) -> Self {
-        self.0.hints.version = Some(version.into());
+    pub(crate) fn with_expected_version(mut self, version: impl Into<i64>) -> Self {
+        self.0.hints.expected_version = Some(version.into());
         self
     }
 
     /// From a client that servers know as these.
-    pub(crate) fn known_as(mut self, identities: Vec<String>) -> Self {
+    pub(crate) fn with_identities(mut self, identities: Vec<String>) -> Self {
         self.0.hints.identities = Some(identities);
         self
     }
 
     /// What is missing is the chroot itself.
-    pub(crate) fn without_chroot(mut self, chroot: String) -> Self {
+    pub(crate) fn with_missing_chroot(mut self, chroot: String) -> Self {
         self.0.hints.missing_chroot = Some(chroot);
         self
     }
 
     /// With the reason of a lost connection.
-    pub(crate) fn because(mut self, why: Option<Arc<str>>) -> Self {
-        self.0.why = why;
+    pub(crate) fn with_reason(mut self, reason: Option<Arc<str>>) -> Self {
+        self.0.reason = reason;
         self
     }
 
@@ -308,16 +308,16 @@ impl Error {
         self
     }
 
-    /// As the last word on several attempts: an earlier one of `unsure` outcome may have worked, whatever became of this one.
-    pub(crate) fn after(self, unsure: bool) -> Self {
+    /// As the last word on several attempts: an earlier one of `maybe_applied` outcome may have worked, whatever became of this one.
+    pub(crate) fn with_earlier_attempts(self, maybe_applied: bool) -> Self {
         match self.outcome() {
-            Outcome::NotDone if unsure => self.with_outcome(Outcome::Unknown),
+            Outcome::NotDone if maybe_applied => self.with_outcome(Outcome::Unknown),
             _ => self,
         }
     }
 
     /// With the operation as its caller knows it, and the path that it was given, as the view shows it.
-    pub(crate) fn about(mut self, op: OpCode, path: Option<String>) -> Self {
+    pub(crate) fn with_op_and_path(mut self, op: OpCode, path: Option<String>) -> Self {
         (self.0.op, self.0.path) = (op, path);
         self
     }
@@ -327,16 +327,16 @@ impl Error {
         Self::new(op, path, ErrorKind::BadPath(error), Outcome::NotDone)
     }
 
-    pub(crate) fn refused(
+    pub(crate) fn invalid_request(
         op: OpCode,
         path: &str,
-        why: impl StdError + Send + Sync + 'static,
+        cause: impl StdError + Send + Sync + 'static,
     ) -> Self {
         let path = Some(path.to_owned());
         Self::new(
             op,
             path,
-            ErrorKind::Refused(Arc::new(why)),
+            ErrorKind::InvalidRequest(Arc::new(cause)),
             Outcome::NotDone,
         )
     }
@@ -354,8 +354,8 @@ impl Error {
         Self::new(op, path, ErrorKind::Server(code), outcome)
     }
 
-    pub(crate) fn protocol(op: OpCode, path: Option<String>, what: &'static str) -> Self {
-        Self::new(op, path, ErrorKind::Protocol(what), Outcome::Unknown)
+    pub(crate) fn protocol(op: OpCode, path: Option<String>, message: &'static str) -> Self {
+        Self::new(op, path, ErrorKind::Protocol(message), Outcome::Unknown)
     }
 
     pub(crate) fn decode(op: OpCode, path: Option<String>, error: DecodeError) -> Self {
@@ -384,33 +384,33 @@ impl StdError for Error {}
 mod tests {
     use super::*;
 
-    fn refused(op: OpCode, path: &str, code: ErrorCode) -> Error {
+    fn server_error(op: OpCode, path: &str, code: ErrorCode) -> Error {
         Error::server(op, Some(path.to_owned()), code)
     }
 
     #[test]
-    fn errors_can_be_kept_and_handed_on() {
-        fn shared<T: Clone + Send + Sync + StdError + 'static>() {}
-        shared::<Error>();
-        shared::<crate::MultiError>();
-        shared::<HostsError>();
+    fn errors_are_clone_send_sync() {
+        fn assert_traits<T: Clone + Send + Sync + StdError + 'static>() {}
+        assert_traits::<Error>();
+        assert_traits::<crate::MultiError>();
+        assert_traits::<HostsError>();
     }
 
     #[test]
-    fn predicates_are_about_one_code_each() {
+    fn each_predicate_matches_one_code() {
         for (code, expected) in [
             (ErrorCode::NO_NODE, [true, false, false]),
             (ErrorCode::NODE_EXISTS, [false, true, false]),
             (ErrorCode::BAD_VERSION, [false, false, true]),
             (ErrorCode::NO_AUTH, [false; 3]),
         ] {
-            let error = refused(OpCode::MULTI, "/a", code);
-            let told = [
+            let error = server_error(OpCode::MULTI, "/a", code);
+            let actual = [
                 error.is_no_node(),
                 error.is_node_exists(),
                 error.is_bad_version(),
             ];
-            assert_eq!(told, expected, "{code}");
+            assert_eq!(actual, expected, "{code}");
         }
     }
 }

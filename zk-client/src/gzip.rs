@@ -34,9 +34,9 @@ pub(crate) fn decompress(data: Bytes, limit: usize) -> Result<Bytes, Arc<str>> {
     match read {
         Err(error) => Err(error.to_string().into()),
         Ok(bytes) if bytes > limit => {
-            let more =
+            let message =
                 format!("they have more than {limit} bytes; see ClientBuilder::max_reply_bytes");
-            Err(more.into())
+            Err(message.into())
         }
         Ok(_) if !gzip.into_inner().is_empty() => Err("something is behind them".into()),
         Ok(_) => Ok(plain.into()),
@@ -48,19 +48,19 @@ mod tests {
     use super::*;
 
     /// What Curator 5.4.0 makes of `hellohellohello`.
-    const CURATORS: &[u8] =
+    const CURATOR_SAMPLE: &[u8] =
         b"\x1f\x8b\x08\0\0\0\0\0\0\0\xcb\x48\xcd\xc9\xc9\xcf\x80\x13\0\x0b\xb4\x21\x3e\x0f\0\0\0";
     const LIMIT: usize = 1 << 20;
 
     #[test]
-    fn what_is_compressed_is_decompressed() {
+    fn round_trip_is_compatible_with_curator() {
         assert_eq!(
-            decompress(Bytes::from_static(CURATORS), LIMIT).unwrap(),
+            decompress(Bytes::from_static(CURATOR_SAMPLE), LIMIT).unwrap(),
             "hellohellohello"
         );
         for data in [Vec::new(), b"hello".to_vec(), vec![7; LIMIT]] {
             let compressed = compress(&data);
-            assert_eq!(compressed[..10], CURATORS[..10]);
+            assert_eq!(compressed[..10], CURATOR_SAMPLE[..10]);
             assert_eq!(decompress(compressed, LIMIT).unwrap(), data);
         }
         // Curator's own constant.
@@ -68,23 +68,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_compressed_stays_as_it_is() {
+    fn uncompressed_data_passes_through() {
         for data in [&b""[..], b"hello", b"\x1f"] {
             assert_eq!(decompress(Bytes::from_static(data), LIMIT).unwrap(), data);
         }
     }
 
     #[test]
-    fn what_is_damaged_or_too_long_is_an_error() {
-        let mut damaged = CURATORS.to_vec();
-        damaged[20] ^= 1;
-        let behind = [CURATORS, b"x"].concat();
-        for data in [&damaged, &behind, &CURATORS[..12].to_vec(), &MAGIC.to_vec()] {
+    fn corrupt_or_oversized_data_is_rejected() {
+        let mut corrupt = CURATOR_SAMPLE.to_vec();
+        corrupt[20] ^= 1;
+        let trailing = [CURATOR_SAMPLE, b"x"].concat();
+        for data in [
+            &corrupt,
+            &trailing,
+            &CURATOR_SAMPLE[..12].to_vec(),
+            &MAGIC.to_vec(),
+        ] {
             assert!(decompress(data.clone().into(), LIMIT).is_err(), "{data:?}");
         }
         let bomb = compress(&vec![0; LIMIT + 1]);
         assert!(bomb.len() < 2000);
-        let why = decompress(bomb, LIMIT).unwrap_err();
-        assert!(why.contains("more than 1048576 bytes"), "{why}");
+        let reason = decompress(bomb, LIMIT).unwrap_err();
+        assert!(reason.contains("more than 1048576 bytes"), "{reason}");
     }
 }

@@ -35,7 +35,7 @@ pub enum HostsError {
     /// There is no host in it.
     Empty,
     /// This entry has no name.
-    NoName(String),
+    MissingName(String),
     /// This entry has a port that is none.
     BadPort(String),
     /// This entry opens a bracket and does not close it, has something else than a port behind it, or has several colons and is no
@@ -52,14 +52,14 @@ pub enum HostsError {
     /// The chroot is malformed.
     BadChroot(PathError),
     /// A new list of hosts has this chroot, and the client has another one.
-    OtherChroot(String, String),
+    ChrootMismatch(String, String),
 }
 
 impl fmt::Display for HostsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => f.write_str("the connect string names no host"),
-            Self::NoName(entry) => write!(f, "{entry:?} in the connect string names no host"),
+            Self::MissingName(entry) => write!(f, "{entry:?} in the connect string names no host"),
             Self::BadPort(entry) => {
                 write!(
                     f,
@@ -98,9 +98,9 @@ impl fmt::Display for HostsError {
                  write one chroot for all hosts, behind the last, as in host1:2181,host2:2181/chroot"
             ),
             Self::BadChroot(error) => write!(f, "the connect string's chroot: {error}"),
-            Self::OtherChroot(new, own) => write!(
+            Self::ChrootMismatch(new, current) => write!(
                 f,
-                "the new list of hosts has the chroot {new}, and the client has {own}: leave the chroot out, \
+                "the new list of hosts has the chroot {new}, and the client has {current}: leave the chroot out, \
                  or connect another client"
             ),
         }
@@ -112,26 +112,29 @@ impl std::error::Error for HostsError {}
 
 /// A connect string, read: `host[:port][,host[:port]...][/chroot]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Hosts {
+pub(crate) struct ConnectString {
     /// At least one.
-    pub(crate) list: Vec<Host>,
+    pub(crate) hosts: Vec<Host>,
     /// `/` for none.
     pub(crate) chroot: ZPathBuf,
 }
 
-impl Hosts {
+impl ConnectString {
     pub(crate) fn parse(text: &str) -> Result<Self, HostsError> {
         if let Some(scheme) = scheme(text) {
             return Err(HostsError::Scheme(scheme.to_owned()));
         }
-        let (hosts, chroot) = split_chroot(text)?;
+        let (host_entries, chroot) = split_chroot(text)?;
         let chroot = ZPath::new(chroot).map_err(HostsError::BadChroot)?;
-        let list = hosts.into_iter().map(host).collect::<Result<Vec<_>, _>>()?;
-        if list.is_empty() {
+        let hosts = host_entries
+            .into_iter()
+            .map(parse_host)
+            .collect::<Result<Vec<_>, _>>()?;
+        if hosts.is_empty() {
             return Err(HostsError::Empty);
         }
         Ok(Self {
-            list,
+            hosts,
             chroot: ZPathBuf::from(chroot),
         })
     }
@@ -203,7 +206,7 @@ fn is_port(text: &str) -> bool {
     text.starts_with(|c: char| matches!(c, '1'..='9')) && text.parse::<u16>().is_ok()
 }
 
-fn host(entry: &str) -> Result<Host, HostsError> {
+fn parse_host(entry: &str) -> Result<Host, HostsError> {
     let (name, port) = if let Some(rest) = entry.strip_prefix('[') {
         let (name, rest) = rest
             .split_once(']')
@@ -218,7 +221,7 @@ fn host(entry: &str) -> Result<Host, HostsError> {
         }
     } else {
         match entry.split_once(':') {
-            Some((_, rest)) if rest.contains(':') => bare_address(entry)?,
+            Some((_, rest)) if rest.contains(':') => parse_unbracketed_ipv6(entry)?,
             Some((name, port)) => (name, Some(port)),
             None => (entry, None),
         }
@@ -228,7 +231,7 @@ fn host(entry: &str) -> Result<Host, HostsError> {
         return Err(HostsError::BadSeparator(entry.to_owned()));
     }
     if name.is_empty() {
-        return Err(HostsError::NoName(entry.to_owned()));
+        return Err(HostsError::MissingName(entry.to_owned()));
     }
     let port = match port {
         None => DEFAULT_PORT,
@@ -244,7 +247,7 @@ fn host(entry: &str) -> Result<Host, HostsError> {
 }
 
 /// An IPv6 address without brackets, and the port if the last group can be nothing else.
-fn bare_address(entry: &str) -> Result<(&str, Option<&str>), HostsError> {
+fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsError> {
     let is_address = |text: &str| text.parse::<Ipv6Addr>().is_ok();
     match entry.rsplit_once(':') {
         Some((address, port)) if is_address(address) && is_port(port) => {
@@ -268,16 +271,16 @@ fn bare_address(entry: &str) -> Result<(&str, Option<&str>), HostsError> {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> (Vec<String>, String) {
-        let hosts = Hosts::parse(text).unwrap();
+    fn parse_to_strings(text: &str) -> (Vec<String>, String) {
+        let hosts = ConnectString::parse(text).unwrap();
         (
-            hosts.list.iter().map(Host::to_string).collect(),
+            hosts.hosts.iter().map(Host::to_string).collect(),
             hosts.chroot.as_str().to_owned(),
         )
     }
 
     #[test]
-    fn hosts_ports_and_chroot() {
+    fn parses_hosts_ports_and_chroot() {
         for (text, hosts, chroot) in [
             ("a", vec!["a:2181"], "/"),
             ("a:1,b , c:65535/", vec!["a:1", "b:2181", "c:65535"], "/"),
@@ -307,23 +310,23 @@ mod tests {
             ("a/x;y/my app", vec!["a:2181"], "/x;y/my app"),
         ] {
             let hosts: Vec<_> = hosts.into_iter().map(str::to_owned).collect();
-            assert_eq!(shown(text), (hosts, chroot.to_owned()), "{text}");
+            assert_eq!(parse_to_strings(text), (hosts, chroot.to_owned()), "{text}");
         }
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn malformed_connect_strings_are_rejected() {
         for text in [
             "", "/app", ",", ":5", "a:0", "a:x", "a:65536", "[::1", "[::1]5", "a/b/", "a//b",
             "a:b:c", "a:1:2", "a:1:b:2",
         ] {
-            assert!(Hosts::parse(text).is_err(), "{text}");
+            assert!(ConnectString::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_refusal_names_the_right_form() {
-        for (text, told, right) in [
+    fn parse_error_suggests_correct_form() {
+        for (text, problem, suggestion) in [
             ("::1:2181", "\"::1:2181\"", "write [::1]:2181 if"),
             ("b,a:2181:2182", "\"a:2181:2182\"", "neither host:port nor"),
             (
@@ -349,9 +352,9 @@ mod tests {
             ("zk://a:1/x", "scheme zk://", "host1:2181,host2:2181"),
             ("a, http://u:secret@b", "scheme http://", "host1:2181"),
         ] {
-            let error = Hosts::parse(text).unwrap_err().to_string();
-            assert!(error.contains(told), "{text}: {error}");
-            assert!(error.contains(right), "{text}: {error}");
+            let error = ConnectString::parse(text).unwrap_err().to_string();
+            assert!(error.contains(problem), "{text}: {error}");
+            assert!(error.contains(suggestion), "{text}: {error}");
             assert!(!error.contains("secret"), "{text}: {error}");
         }
     }

@@ -66,11 +66,12 @@ mod digest;
 mod driver;
 mod ensemble;
 mod error;
+mod error_context;
 #[cfg(feature = "gzip")]
 mod gzip;
 mod hosts;
-mod known;
 mod listeners;
+mod liveness;
 mod local_address;
 mod namespace;
 mod ops;
@@ -80,7 +81,6 @@ mod safety;
 mod schema;
 mod servers;
 mod session;
-mod trust;
 mod view;
 pub mod watch;
 
@@ -88,7 +88,7 @@ pub use builder::{ClientBuilder, ExpiryPolicy};
 pub use client::Client;
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
-pub use driver::farewell::SessionUse;
+pub use driver::shutdown::SessionGuard;
 pub use driver::transport::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use hosts::{DEFAULT_PORT, Host, HostsError};

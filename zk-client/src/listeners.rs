@@ -1,4 +1,4 @@
-//! `Listeners`: who is told of errors in the background, and what.
+//! `ErrorListeners`: who is told of errors in the background, and what.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -11,21 +11,21 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
 /// How many wait for a reader. What does not fit is in the log.
-const WAITING: usize = 256;
+const CHANNEL_CAPACITY: usize = 256;
 
 /// Something in the background failed, and nobody else is told. From [`Client::background_errors`](crate::Client::background_errors).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackgroundError {
     /// What that means, for people.
-    pub what: &'static str,
+    pub context: &'static str,
     /// What failed, on which path, and why.
     pub error: Arc<dyn StdError + Send + Sync>,
 }
 
 impl fmt::Display for BackgroundError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.what, self.error)
+        write!(f, "{}: {}", self.context, self.error)
     }
 }
 
@@ -34,28 +34,28 @@ impl StdError for BackgroundError {}
 
 /// Those who listen; `None` once the client is closed.
 #[derive(Debug)]
-pub(crate) struct Listeners(Mutex<Option<Vec<mpsc::Sender<BackgroundError>>>>);
+pub(crate) struct ErrorListeners(Mutex<Option<Vec<mpsc::Sender<BackgroundError>>>>);
 
-impl Default for Listeners {
+impl Default for ErrorListeners {
     fn default() -> Self {
         Self(Mutex::new(Some(Vec::new())))
     }
 }
 
-impl Listeners {
-    pub(crate) fn add(&self) -> BackgroundErrors {
-        let (listener, errors) = mpsc::channel(WAITING);
+impl ErrorListeners {
+    pub(crate) fn subscribe(&self) -> BackgroundErrors {
+        let (listener, errors) = mpsc::channel(CHANNEL_CAPACITY);
         if let Some(listeners) = &mut *self.lock() {
             listeners.push(listener);
         }
         BackgroundErrors(errors)
     }
 
-    pub(crate) fn tell(&self, error: &BackgroundError) {
+    pub(crate) fn notify(&self, error: &BackgroundError) {
         if let Some(listeners) = &mut *self.lock() {
             listeners.retain(|listener| {
-                let told = listener.try_send(error.clone());
-                !matches!(told, Err(TrySendError::Closed(_)))
+                let result = listener.try_send(error.clone());
+                !matches!(result, Err(TrySendError::Closed(_)))
             });
         }
     }

@@ -10,19 +10,19 @@ use bytes::Bytes;
 /// The address from which this host would reach others, without sending anything; the loopback address on a host
 /// without a network. Found once, as with Curator: it costs five system calls, and every acquire of a lock asks.
 pub(crate) fn local_address() -> Bytes {
-    static FOUND: OnceLock<Bytes> = OnceLock::new();
-    if let Some(found) = FOUND.get() {
-        return found.clone();
+    static CACHED: OnceLock<Bytes> = OnceLock::new();
+    if let Some(cached) = CACHED.get() {
+        return cached.clone();
     }
-    match route() {
-        Some(address) => FOUND.get_or_init(|| address.to_string().into()).clone(),
+    match outbound_address() {
+        Some(address) => CACHED.get_or_init(|| address.to_string().into()).clone(),
         // The network may come up later: not remembered.
         None => Bytes::from(IpAddr::V4(Ipv4Addr::LOCALHOST).to_string()),
     }
 }
 
 /// The address that the routing table gives this host.
-fn route() -> Option<IpAddr> {
+fn outbound_address() -> Option<IpAddr> {
     // Connecting a datagram socket only asks the routing table. The targets are documentation addresses.
     let v4 = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_payload_is_an_address() {
+    fn default_payload_is_ip_address() {
         let address = local_address();
         let text = std::str::from_utf8(&address).expect("text");
         assert!(text.parse::<IpAddr>().is_ok());

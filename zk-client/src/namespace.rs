@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::local_address::local_address;
 use crate::ops::{IntoData, IntoPath, make_path};
-use crate::retry::{Retries, Retry};
+use crate::retry::{Retry, RetryMode};
 use crate::schema::SchemaSet;
 use crate::view::{AclRule, View};
 
@@ -40,8 +40,8 @@ impl Client {
     pub fn with_namespace<'p>(&self, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
         let path = ZPath::new(&path)
-            .map_err(|error| Error::bad_path(OpCode::ERROR, error).of_method("with_namespace"))?;
-        Ok(self.with_view(self.view().below(path)))
+            .map_err(|error| Error::bad_path(OpCode::ERROR, error).with_method("with_namespace"))?;
+        Ok(self.with_view(self.view().with_namespace(path)))
     }
 
     /// A view whose operations are repeated as `retry` says and as [the table](crate::retry) allows, in place of what the client
@@ -69,14 +69,14 @@ impl Client {
     #[must_use]
     #[doc(alias("retryPolicy", "KazooRetry"))]
     pub fn with_retry(&self, retry: impl Into<Retry>) -> Self {
-        let retries = Retries::Policy(retry.into());
+        let retries = RetryMode::Policy(retry.into());
         self.with_view(self.view().clone().with_retries(retries))
     }
 
     /// A view whose operations fail with the first error: for the inside of a loop of your own.
     #[must_use]
     pub fn without_retries(&self) -> Self {
-        self.with_view(self.view().clone().with_retries(Retries::Off))
+        self.with_view(self.view().clone().with_retries(RetryMode::Off))
     }
 
     /// A view with another default payload; see [`default_data`](Self::default_data).
@@ -190,7 +190,7 @@ impl Client {
     ))]
     pub fn with_gzip(&self) -> Self {
         self.with_view(View {
-            gzip: Some(self.max_reply()),
+            gzip: Some(self.max_reply_bytes()),
             ..self.view().clone()
         })
     }
@@ -217,7 +217,7 @@ impl Client {
     #[must_use]
     pub fn with_session(&self, session: SessionId) -> Self {
         self.with_view(View {
-            session: Some(session),
+            pinned_session: Some(session),
             ..self.view().clone()
         })
     }
@@ -252,9 +252,9 @@ impl Client {
     /// Safe: ancestors that were made so far may stay, empty, until the server collects them.
     #[doc(alias("EnsurePath", "createContainers", "ensure_path"))]
     pub async fn ensure_namespace(&self) -> Result<(), Error> {
-        let mut budget = self.budget();
-        let made = make_path(self, "/", CreateMode::Container, None, &mut budget).await;
-        let error = match made {
+        let mut budget = self.retry_budget();
+        let created = make_path(self, "/", CreateMode::Container, None, &mut budget).await;
+        let error = match created {
             Ok(true) => return Ok(()),
             // The root is that of the connect string, which is not ours to make.
             Ok(false) => match self.exists("/").await {
@@ -262,13 +262,13 @@ impl Client {
                 Ok(None) => {
                     let path = Some("/".to_owned());
                     Error::server(OpCode::CREATE_CONTAINER, path, ErrorCode::NO_NODE)
-                        .without_chroot(self.view().root().to_owned())
+                        .with_missing_chroot(self.view().root().to_owned())
                 }
                 Err(error) => error,
             },
-            Err(error) => self.explained(error).await,
+            Err(error) => self.add_error_hints(error).await,
         };
-        Err(error.of_method("ensure_namespace"))
+        Err(error.with_method("ensure_namespace"))
     }
 
     /// The view that the connect string asked for, under the same policy.
@@ -278,6 +278,6 @@ impl Client {
 
     /// The view that sees what the server sees, without a policy.
     pub(crate) fn bare_view(&self) -> Self {
-        self.with_view(View::default().with_retries(Retries::Off))
+        self.with_view(View::default().with_retries(RetryMode::Off))
     }
 }

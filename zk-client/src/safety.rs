@@ -7,7 +7,7 @@ use zk_proto::SessionId;
 
 use crate::Client;
 use crate::driver::mailbox::Control;
-use crate::trust::Trust;
+use crate::liveness::Liveness;
 
 /// Keeps the session's [safety deadline](Client::safe_for) ahead of the clock until it is dropped.
 ///
@@ -39,7 +39,7 @@ use crate::trust::Trust;
 /// ```
 #[derive(Debug)]
 #[must_use = "the heartbeat stops when this is dropped"]
-pub struct QuorumHeartbeat(Arc<Trust>);
+pub struct QuorumHeartbeat(Arc<Liveness>);
 
 impl Drop for QuorumHeartbeat {
     fn drop(&mut self) {
@@ -57,11 +57,11 @@ impl Client {
     /// timeout, and none while the application's own writes do the job.
     pub fn quorum_heartbeat(&self) -> QuorumHeartbeat {
         let shared = self.shared();
-        if shared.trust.add_holder() {
+        if shared.liveness.add_holder() {
             // Fails only if the client is closed.
             drop(shared.control.send(Control::Holding));
         }
-        QuorumHeartbeat(Arc::clone(&shared.trust))
+        QuorumHeartbeat(Arc::clone(&shared.liveness))
     }
 
     /// Waits until a quorum has recently confirmed `session`. Returns false if the session ends
@@ -77,12 +77,12 @@ impl Client {
     ///
     /// Cancel safe.
     pub async fn wait_until_safe(&self, session: SessionId) -> bool {
-        let trust = &self.shared().trust;
-        let (mut deadline, mut extensions) = (trust.safety_deadline(), 0);
+        let liveness = &self.shared().liveness;
+        let (mut deadline, mut extensions) = (liveness.safety_deadline(), 0);
         let mut waiting = None;
         loop {
-            let extended = trust.extended().notified();
-            let previous = std::mem::replace(&mut deadline, trust.safety_deadline());
+            let extended = liveness.extended().notified();
+            let previous = std::mem::replace(&mut deadline, liveness.safety_deadline());
             extensions += u32::from(deadline != previous);
             // The first extension may only confirm old evidence. The second is as good as it gets.
             let required = match extensions {

@@ -30,8 +30,8 @@ pub struct Schema {
     documentation: String,
     ephemeral: Allowance,
     sequential: Allowance,
-    is_watched: bool,
-    is_deleted: bool,
+    can_be_watched: bool,
+    can_be_deleted: bool,
     validator: Option<Validator>,
 }
 
@@ -49,8 +49,8 @@ impl Schema {
             documentation: String::new(),
             ephemeral: Allowance::Can,
             sequential: Allowance::Can,
-            is_watched: true,
-            is_deleted: true,
+            can_be_watched: true,
+            can_be_deleted: true,
             validator: None,
         })
     }
@@ -76,14 +76,14 @@ impl Schema {
     /// They may not be watched.
     #[doc(alias = "watched")]
     pub fn cannot_be_watched(mut self) -> Self {
-        self.is_watched = false;
+        self.can_be_watched = false;
         self
     }
 
     /// They may not be deleted.
     #[doc(alias = "canBeDeleted")]
     pub fn cannot_be_deleted(mut self) -> Self {
-        self.is_deleted = false;
+        self.can_be_deleted = false;
         self
     }
 
@@ -101,33 +101,37 @@ impl Schema {
         !self.path.split('/').any(|name| matches!(name, "*" | "**"))
     }
 
-    fn is_of(&self, path: &str) -> bool {
-        let (pattern, path) = (names(&self.path), names(path));
-        let (mut at, mut seen) = (0, 0);
+    fn matches(&self, path: &str) -> bool {
+        let (pattern, path) = (segments(&self.path), segments(path));
+        let (mut pattern_index, mut path_index) = (0, 0);
         // The last `**`, and how many names it and all before it stand for.
-        let mut any = None;
-        while let Some(name) = path.get(seen) {
-            match (pattern.get(at), any) {
+        let mut backtrack = None;
+        while let Some(name) = path.get(path_index) {
+            match (pattern.get(pattern_index), backtrack) {
                 (Some(&"**"), _) => {
-                    any = Some((at, seen));
-                    at += 1;
+                    backtrack = Some((pattern_index, path_index));
+                    pattern_index += 1;
                 }
-                (Some(rule), _) if *rule == "*" || rule == name => (at, seen) = (at + 1, seen + 1),
-                (_, Some((before, names))) => {
-                    any = Some((before, names + 1));
-                    (at, seen) = (before + 1, names + 1);
+                (Some(segment), _) if *segment == "*" || segment == name => {
+                    (pattern_index, path_index) = (pattern_index + 1, path_index + 1)
+                }
+                (_, Some((star_index, consumed))) => {
+                    backtrack = Some((star_index, consumed + 1));
+                    (pattern_index, path_index) = (star_index + 1, consumed + 1);
                 }
                 _ => return false,
             }
         }
-        pattern[at..].iter().all(|rule| *rule == "**")
+        pattern[pattern_index..]
+            .iter()
+            .all(|segment| *segment == "**")
     }
 
-    fn violation(&self, what: impl Into<String>) -> SchemaViolation {
+    fn violation(&self, reason: impl Into<String>) -> SchemaViolation {
         SchemaViolation {
             schema: self.name.clone(),
-            rule: self.path.clone(),
-            what: what.into(),
+            pattern: self.path.clone(),
+            reason: reason.into(),
             documentation: self.documentation.clone(),
         }
     }
@@ -140,8 +144,8 @@ impl fmt::Debug for Schema {
             .field("path", &self.path)
             .field("ephemeral", &self.ephemeral)
             .field("sequential", &self.sequential)
-            .field("is_watched", &self.is_watched)
-            .field("is_deleted", &self.is_deleted)
+            .field("is_watched", &self.can_be_watched)
+            .field("is_deleted", &self.can_be_deleted)
             .finish_non_exhaustive()
     }
 }
@@ -175,7 +179,7 @@ impl fmt::Debug for Schema {
 #[derive(Clone, Debug, Default)]
 pub struct SchemaSet {
     schemas: Vec<Schema>,
-    refuses_others: bool,
+    deny_unmatched: bool,
 }
 
 impl SchemaSet {
@@ -185,23 +189,23 @@ impl SchemaSet {
         schemas.sort_by_key(|schema| !schema.is_exact());
         Self {
             schemas,
-            refuses_others: false,
+            deny_unmatched: false,
         }
     }
 
     /// Allows nothing at paths that have no schema.
     #[doc(alias = "useDefaultSchema")]
-    pub fn refuse_others(mut self) -> Self {
-        self.refuses_others = true;
+    pub fn deny_unmatched(mut self) -> Self {
+        self.deny_unmatched = true;
         self
     }
 
-    fn of(&self, path: &str) -> Result<Option<&Schema>, SchemaViolation> {
-        match self.schemas.iter().find(|schema| schema.is_of(path)) {
-            None if self.refuses_others => Err(SchemaViolation {
+    fn find_schema(&self, path: &str) -> Result<Option<&Schema>, SchemaViolation> {
+        match self.schemas.iter().find(|schema| schema.matches(path)) {
+            None if self.deny_unmatched => Err(SchemaViolation {
                 schema: String::new(),
-                rule: path.to_owned(),
-                what: "there is no schema for this path".to_owned(),
+                pattern: path.to_owned(),
+                reason: "there is no schema for this path".to_owned(),
                 documentation: String::new(),
             }),
             found => Ok(found),
@@ -209,31 +213,35 @@ impl SchemaSet {
     }
 
     /// Whether a program may do this with the node at `path`.
-    pub(crate) fn check(&self, path: &str, act: &Act<'_>) -> Result<(), SchemaViolation> {
-        let Some(schema) = self.of(path)? else {
+    pub(crate) fn check(
+        &self,
+        path: &str,
+        action: &SchemaAction<'_>,
+    ) -> Result<(), SchemaViolation> {
+        let Some(schema) = self.find_schema(path)? else {
             return Ok(());
         };
-        let is = |is: bool, allowance, what: &str| match (is, allowance) {
-            (false, Allowance::Must) => Err(schema.violation(format!("it must be {what}"))),
-            (true, Allowance::Cannot) => Err(schema.violation(format!("it cannot be {what}"))),
+        let is = |is: bool, allowance, kind: &str| match (is, allowance) {
+            (false, Allowance::Must) => Err(schema.violation(format!("it must be {kind}"))),
+            (true, Allowance::Cannot) => Err(schema.violation(format!("it cannot be {kind}"))),
             _ => Ok(()),
         };
-        match act {
-            Act::Create(mode, _) => {
+        match action {
+            SchemaAction::Create(mode, _) => {
                 is(mode.is_ephemeral(), schema.ephemeral, "ephemeral")?;
                 is(mode.is_sequential(), schema.sequential, "sequential")?;
             }
-            Act::Watch if !schema.is_watched => {
+            SchemaAction::Watch if !schema.can_be_watched => {
                 return Err(schema.violation("it cannot be watched"));
             }
-            Act::Delete if !schema.is_deleted => {
+            SchemaAction::Delete if !schema.can_be_deleted => {
                 return Err(schema.violation("it cannot be deleted"));
             }
             _ => {}
         }
-        match (act, &schema.validator) {
-            (Act::Create(_, data) | Act::Set(data), Some(validator)) => {
-                validator(path, data).map_err(|why| schema.violation(why))
+        match (action, &schema.validator) {
+            (SchemaAction::Create(_, data) | SchemaAction::SetData(data), Some(validator)) => {
+                validator(path, data).map_err(|reason| schema.violation(reason))
             }
             _ => Ok(()),
         }
@@ -241,7 +249,7 @@ impl SchemaSet {
 }
 
 /// Behind a slash at the end there will be a sequence number: that is a name, too.
-fn names(path: &str) -> Vec<&str> {
+fn segments(path: &str) -> Vec<&str> {
     match path.strip_prefix('/') {
         None | Some("") => Vec::new(),
         Some(below) => below.split('/').collect(),
@@ -250,23 +258,23 @@ fn names(path: &str) -> Vec<&str> {
 
 /// What is to be done with a node. Data are as the program gave them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Act<'d> {
+pub(crate) enum SchemaAction<'d> {
     Create(CreateMode, &'d Bytes),
-    Set(&'d Bytes),
+    SetData(&'d Bytes),
     Delete,
     Watch,
 }
 
-/// What a [`SchemaSet`] does not allow. It is in the error's kind, [`Refused`](crate::ErrorKind::Refused).
+/// What a [`SchemaSet`] does not allow. It is in the error's kind, [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchemaViolation {
     /// The name of the schema; empty if there is none.
     pub schema: String,
     /// Its path.
-    pub rule: String,
+    pub pattern: String,
     /// Which rule is broken.
-    pub what: String,
+    pub reason: String,
     /// What the nodes are for.
     pub documentation: String,
 }
@@ -275,14 +283,14 @@ impl fmt::Display for SchemaViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             schema,
-            rule,
-            what,
+            pattern,
+            reason,
             documentation,
         } = self;
         if schema.is_empty() {
-            return write!(f, "{what}, and nothing was sent");
+            return write!(f, "{reason}, and nothing was sent");
         }
-        write!(f, "the schema {schema:?} of {rule} refuses it: {what}")?;
+        write!(f, "the schema {schema:?} of {pattern} refuses it: {reason}")?;
         if !documentation.is_empty() {
             write!(f, " ({documentation})")?;
         }
@@ -301,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_stand_for_names() {
+    fn wildcards_match_path_segments() {
         for (pattern, paths, others) in [
             ("/", vec!["/"], vec!["/a"]),
             ("/a", vec!["/a"], vec!["/", "/ab", "/a/b"]),
@@ -319,30 +327,32 @@ mod tests {
             ),
         ] {
             let schema = schema(pattern);
-            assert!(paths.iter().all(|path| schema.is_of(path)), "{pattern}");
-            assert!(!others.iter().any(|path| schema.is_of(path)), "{pattern}");
+            assert!(paths.iter().all(|path| schema.matches(path)), "{pattern}");
+            assert!(!others.iter().any(|path| schema.matches(path)), "{pattern}");
         }
         assert!(Schema::new("a", "a/*").is_err());
         let long = "/a".repeat(100_000);
-        assert!(!schema("/**/b/**/b").is_of(&long));
+        assert!(!schema("/**/b/**/b").matches(&long));
     }
 
     #[test]
-    fn the_first_schema_counts_and_one_path_goes_before_many() {
+    fn exact_path_wins_then_first_matching_pattern() {
         let set = SchemaSet::new([
             schema("/a/*").cannot_be_deleted(),
             schema("/a/**"),
             schema("/a/b"),
         ]);
-        let may_go = |path| set.check(path, &Act::Delete).is_ok();
-        assert!(may_go("/a/b") && !may_go("/a/c") && may_go("/a/c/d") && may_go("/b"));
-        let strict = set.refuse_others();
-        let violation = strict.check("/b", &Act::Watch).unwrap_err();
+        let can_delete = |path| set.check(path, &SchemaAction::Delete).is_ok();
+        assert!(
+            can_delete("/a/b") && !can_delete("/a/c") && can_delete("/a/c/d") && can_delete("/b")
+        );
+        let strict = set.deny_unmatched();
+        let violation = strict.check("/b", &SchemaAction::Watch).unwrap_err();
         assert!(violation.to_string().contains("no schema"), "{violation}");
     }
 
     #[test]
-    fn kinds_of_nodes_are_asked_for_when_they_are_created() {
+    fn create_mode_is_checked_only_on_create() {
         use CreateMode::*;
         let data = Bytes::new();
         for (allowance, allowed) in [
@@ -352,14 +362,15 @@ mod tests {
         ] {
             let ephemeral = SchemaSet::new([schema("/a").ephemeral(allowance)]);
             let sequential = SchemaSet::new([schema("/a").sequential(allowance)]);
-            let may = |set: &SchemaSet, mode| set.check("/a", &Act::Create(mode, &data)).is_ok();
+            let can_create =
+                |set: &SchemaSet, mode| set.check("/a", &SchemaAction::Create(mode, &data)).is_ok();
             assert_eq!(
-                [Persistent, Ephemeral].map(|mode| may(&ephemeral, mode)),
+                [Persistent, Ephemeral].map(|mode| can_create(&ephemeral, mode)),
                 allowed
             );
             let modes = [Ephemeral, EphemeralSequential];
-            assert_eq!(modes.map(|mode| may(&sequential, mode)), allowed);
-            assert!(ephemeral.check("/a", &Act::Set(&data)).is_ok());
+            assert_eq!(modes.map(|mode| can_create(&sequential, mode)), allowed);
+            assert!(ephemeral.check("/a", &SchemaAction::SetData(&data)).is_ok());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `Servers`: the list of servers that applies now.
+//! `ServerList`: the list of servers that applies now.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,25 +6,26 @@ use crate::hosts::Host;
 
 /// The list that applies, for whoever asks. The session's task has its own.
 #[derive(Debug)]
-pub(crate) struct Servers(Mutex<Arc<[Host]>>);
+pub(crate) struct ServerList(Mutex<Arc<[Host]>>);
 
-impl Servers {
+impl ServerList {
     pub(crate) fn new(hosts: Arc<[Host]>) -> Self {
         Self(Mutex::new(hosts))
     }
 
-    pub(crate) fn now(&self) -> Arc<[Host]> {
+    pub(crate) fn current(&self) -> Arc<[Host]> {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Sets the list and tells of it, in one order for all callers.
-    pub(crate) fn replace(&self, hosts: Vec<Host>, tell: impl FnOnce(Arc<[Host]>)) {
-        let mut now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn replace(&self, hosts: Vec<Host>, on_change: impl FnOnce(Arc<[Host]>)) {
+        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The order means nothing.
-        let is_same = hosts.len() == now.len() && hosts.iter().all(|host| now.contains(host));
+        let is_same =
+            hosts.len() == current.len() && hosts.iter().all(|host| current.contains(host));
         if !is_same {
-            *now = hosts.into();
-            tell(Arc::clone(&now));
+            *current = hosts.into();
+            on_change(Arc::clone(&current));
         }
     }
 }

@@ -75,34 +75,34 @@ impl SessionState {
 
 /// The newest states of a client, with the number of all that there were: readers keep their own place.
 #[derive(Debug)]
-pub(crate) struct History {
+pub(crate) struct StateHistory {
     states: VecDeque<SessionState>,
     /// How many states there were before the first of `states`.
-    forgotten: u64,
+    first_seq: u64,
     /// Why the session was lost that was lost last.
-    loss: Option<(SessionId, Arc<str>)>,
+    last_loss: Option<(SessionId, Arc<str>)>,
 }
 
 /// How many changes wait for a reader. States change at the pace of connections, not of requests.
-const KEPT_STATES: usize = 256;
+const MAX_RETAINED_STATES: usize = 256;
 
-impl History {
+impl StateHistory {
     pub(crate) fn new() -> Self {
         Self {
             states: VecDeque::from([SessionState::Connecting]),
-            forgotten: 0,
-            loss: None,
+            first_seq: 0,
+            last_loss: None,
         }
     }
 
-    pub(crate) fn explain_loss(&mut self, session: SessionId, why: Arc<str>) {
-        self.loss = Some((session, why));
+    pub(crate) fn set_loss_reason(&mut self, session: SessionId, reason: Arc<str>) {
+        self.last_loss = Some((session, reason));
     }
 
     /// Why this session was lost, if it was the last one.
-    pub(crate) fn loss_of(&self, session: SessionId) -> Option<Arc<str>> {
-        let (lost, why) = self.loss.as_ref()?;
-        (*lost == session).then(|| Arc::clone(why))
+    pub(crate) fn loss_reason(&self, session: SessionId) -> Option<Arc<str>> {
+        let (lost, reason) = self.last_loss.as_ref()?;
+        (*lost == session).then(|| Arc::clone(reason))
     }
 
     pub(crate) fn latest(&self) -> SessionState {
@@ -114,24 +114,24 @@ impl History {
         if state == self.latest() {
             return false;
         }
-        if self.states.len() == KEPT_STATES {
+        if self.states.len() == MAX_RETAINED_STATES {
             self.states.pop_front();
-            self.forgotten += 1;
+            self.first_seq += 1;
         }
         self.states.push_back(state);
         true
     }
 
     /// The number of the state that comes next.
-    fn end(&self) -> u64 {
-        self.forgotten + self.states.len() as u64
+    fn next_seq(&self) -> u64 {
+        self.first_seq + self.states.len() as u64
     }
 
     /// The first state from this number on that is still known, and its number.
-    fn from(&self, number: u64) -> Option<(u64, SessionState)> {
-        let number = number.max(self.forgotten);
-        let index = usize::try_from(number - self.forgotten).ok()?;
-        Some((number, *self.states.get(index)?))
+    fn first_since(&self, seq: u64) -> Option<(u64, SessionState)> {
+        let seq = seq.max(self.first_seq);
+        let index = usize::try_from(seq - self.first_seq).ok()?;
+        Some((seq, *self.states.get(index)?))
     }
 }
 
@@ -164,37 +164,37 @@ impl History {
 /// A reader that is more than 256 changes behind misses the oldest of them, but always learns of the loss of a session
 /// that it was told of. A clone continues where the original is.
 pub struct StateChanges {
-    history: watch::Receiver<History>,
+    history: watch::Receiver<StateHistory>,
     /// The number of the next state.
     next: u64,
     /// The state that was yielded last.
     last: Option<SessionState>,
     /// The present state, until it is yielded.
-    present: Option<SessionState>,
+    current: Option<SessionState>,
     /// The wait of [`poll_next`](Self::poll_next).
-    waiting: Option<Pin<Box<dyn Future<Output = bool> + Send + Sync>>>,
+    changed: Option<Pin<Box<dyn Future<Output = bool> + Send + Sync>>>,
 }
 
 impl StateChanges {
-    /// From `present` on, which is the latest state, or what the clock makes of it.
+    /// From `current` on, which is the latest state, or what the clock makes of it.
     pub(crate) fn new(
-        mut history: watch::Receiver<History>,
-        present: impl FnOnce() -> SessionState,
+        mut history: watch::Receiver<StateHistory>,
+        current: impl FnOnce() -> SessionState,
     ) -> Self {
-        let (next, latest) = {
+        let (next_seq, latest) = {
             let history = history.borrow_and_update();
-            (history.end(), history.latest())
+            (history.next_seq(), history.latest())
         };
-        let present = match present() {
+        let current = match current() {
             lost @ SessionState::Lost { session } if latest.session_id() == Some(session) => lost,
             _ => latest,
         };
         Self {
             history,
-            next,
+            next: next_seq,
             last: None,
-            present: Some(present),
-            waiting: None,
+            current: Some(current),
+            changed: None,
         }
     }
 
@@ -205,14 +205,14 @@ impl StateChanges {
     /// Safe.
     pub async fn next(&mut self) -> Option<SessionState> {
         loop {
-            if let Some(state) = self.take() {
+            if let Some(state) = self.try_next() {
                 return Some(state);
             }
             self.history.changed().await.ok()?;
         }
     }
 
-    /// Waits for a state that is `wanted`, and returns it: the present one, if it is and was not yielded yet. `None` if the
+    /// Waits for a state that is `predicate`, and returns it: the present one, if it is and was not yielded yet. `None` if the
     /// client is closed or gone first.
     ///
     /// ```
@@ -229,45 +229,45 @@ impl StateChanges {
     /// Changes that were passed over stay so.
     pub async fn wait_for(
         &mut self,
-        mut wanted: impl FnMut(&SessionState) -> bool,
+        mut predicate: impl FnMut(&SessionState) -> bool,
     ) -> Option<SessionState> {
         loop {
             let state = self.next().await?;
-            if wanted(&state) {
+            if predicate(&state) {
                 return Some(state);
             }
         }
     }
 
     /// What can be yielded at once.
-    fn take(&mut self) -> Option<SessionState> {
-        if let Some(present) = self.present.take() {
-            self.last = Some(present);
+    fn try_next(&mut self) -> Option<SessionState> {
+        if let Some(current) = self.current.take() {
+            self.last = Some(current);
             return self.last;
         }
         let history = self.history.borrow_and_update();
-        while let Some((number, state)) = history.from(self.next) {
+        while let Some((seq, state)) = history.first_since(self.next) {
             match self.last {
                 // The clock said before the session's task did that this session is over.
                 Some(SessionState::Lost { session })
                     if state.session_id() == Some(session)
                         || state == (SessionState::Lost { session }) =>
                 {
-                    self.next = number + 1;
+                    self.next = seq + 1;
                 }
                 // The loss was among the changes that this reader missed.
                 Some(
                     SessionState::Connected { session, .. } | SessionState::Suspended { session },
-                ) if number > self.next
+                ) if seq > self.next
                     && state.session_id() != Some(session)
                     && state != (SessionState::Lost { session }) =>
                 {
                     self.last = Some(SessionState::Lost { session });
-                    self.next = number;
+                    self.next = seq;
                     return self.last;
                 }
                 _ => {
-                    self.next = number + 1;
+                    self.next = seq + 1;
                     self.last = Some(state);
                     return self.last;
                 }
@@ -283,17 +283,17 @@ impl Stream for StateChanges {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionState>> {
         loop {
             // What is found here was not seen by the wait, which then ends at once.
-            if let Some(state) = self.take() {
+            if let Some(state) = self.try_next() {
                 return Poll::Ready(Some(state));
             }
             let mut history = self.history.clone();
             let more = ready!(
-                self.waiting
+                self.changed
                     .get_or_insert_with(|| Box::pin(async move { history.changed().await.is_ok() }))
                     .as_mut()
                     .poll(cx)
             );
-            self.waiting = None;
+            self.changed = None;
             if !more {
                 return Poll::Ready(None);
             }
@@ -307,8 +307,8 @@ impl Clone for StateChanges {
             history: self.history.clone(),
             next: self.next,
             last: self.last,
-            present: self.present,
-            waiting: None,
+            current: self.current,
+            changed: None,
         }
     }
 }
@@ -347,7 +347,7 @@ mod tests {
         }
     }
 
-    fn told(states: &watch::Sender<History>, state: SessionState) {
+    fn publish(states: &watch::Sender<StateHistory>, state: SessionState) {
         states.send_if_modified(|states| states.push(state));
     }
 
@@ -359,26 +359,26 @@ mod tests {
         while let Poll::Ready(Some(state)) = pin!(changes.next()).poll(&mut cx) {
             seen.push(state);
         }
-        let mut again = Vec::new();
+        let mut from_stream = Vec::new();
         while let Poll::Ready(Some(state)) = Pin::new(&mut streamed).poll_next(&mut cx) {
-            again.push(state);
+            from_stream.push(state);
         }
-        assert_eq!(seen, again);
+        assert_eq!(seen, from_stream);
         seen
     }
 
     #[test]
-    fn the_present_state_comes_first_and_then_every_change() {
-        let (states, history) = watch::channel(History::new());
-        told(&states, connected(1));
+    fn yields_current_state_then_every_change() {
+        let (states, history) = watch::channel(StateHistory::new());
+        publish(&states, connected(1));
         let mut changes = StateChanges::new(history, || connected(1));
         assert_eq!(read(&mut changes), [connected(1)]);
         assert_eq!(read(&mut changes), []);
         for state in [suspended(1), suspended(1), connected(1), lost(1)] {
-            told(&states, state);
+            publish(&states, state);
         }
-        let news = [suspended(1), connected(1), lost(1)];
-        assert_eq!(read(&mut changes), news);
+        let expected = [suspended(1), connected(1), lost(1)];
+        assert_eq!(read(&mut changes), expected);
         drop(states);
         let mut cx = Context::from_waker(Waker::noop());
         for _ in 0..2 {
@@ -388,28 +388,28 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_is_told_of_the_loss_all_the_same() {
-        let (states, history) = watch::channel(History::new());
-        told(&states, connected(1));
+    fn lagging_reader_still_sees_session_loss() {
+        let (states, history) = watch::channel(StateHistory::new());
+        publish(&states, connected(1));
         let mut changes = StateChanges::new(history, || connected(1));
         assert_eq!(read(&mut changes), [connected(1)]);
-        told(&states, lost(1));
-        for _ in 0..KEPT_STATES {
-            told(&states, connected(2));
-            told(&states, suspended(2));
+        publish(&states, lost(1));
+        for _ in 0..MAX_RETAINED_STATES {
+            publish(&states, connected(2));
+            publish(&states, suspended(2));
         }
         let seen = read(&mut changes);
-        assert_eq!((seen[0], seen.len()), (lost(1), KEPT_STATES + 1));
+        assert_eq!((seen[0], seen.len()), (lost(1), MAX_RETAINED_STATES + 1));
     }
 
     #[test]
-    fn a_loss_that_the_clock_shows_first_is_told_once() {
-        let (states, history) = watch::channel(History::new());
-        told(&states, connected(1));
+    fn locally_detected_loss_is_reported_once() {
+        let (states, history) = watch::channel(StateHistory::new());
+        publish(&states, connected(1));
         let mut changes = StateChanges::new(history, || lost(1));
         assert_eq!(read(&mut changes), [lost(1)]);
         for state in [suspended(1), lost(1), connected(2)] {
-            told(&states, state);
+            publish(&states, state);
         }
         assert_eq!(read(&mut changes), [connected(2)]);
     }

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use zk_proto::path::check_path;
 use zk_proto::{Acl, PathError, SessionId, ZPath};
 
-use crate::retry::Retries;
-use crate::schema::{Act, SchemaSet, SchemaViolation};
+use crate::retry::RetryMode;
+use crate::schema::{SchemaAction, SchemaSet, SchemaViolation};
 
-type AclOfPath = dyn Fn(&str) -> Vec<Acl> + Send + Sync;
+type AclFn = dyn Fn(&str) -> Vec<Acl> + Send + Sync;
 
 /// Which access list new nodes have.
 #[derive(Clone)]
 pub(crate) enum AclRule {
     Always(Arc<[Acl]>),
-    ByPath(Arc<AclOfPath>),
+    ByPath(Arc<AclFn>),
 }
 
 impl fmt::Debug for AclRule {
@@ -37,8 +37,8 @@ pub(crate) struct View {
     /// What is put before every path: empty, or an absolute path that is not `/`.
     pub(crate) root: String,
     /// How much of `root` came with the connect string. That part is the administrator's: never created by us.
-    pub(crate) given: usize,
-    pub(crate) retries: Retries,
+    pub(crate) chroot_len: usize,
+    pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
     pub(crate) acl: Option<AclRule>,
     pub(crate) schemas: Option<Arc<SchemaSet>>,
@@ -46,19 +46,19 @@ pub(crate) struct View {
     #[cfg(feature = "gzip")]
     pub(crate) gzip: Option<usize>,
     /// The only session in which anything is done.
-    pub(crate) session: Option<SessionId>,
+    pub(crate) pinned_session: Option<SessionId>,
 }
 
 impl View {
     /// The view that a connect string with this chroot asks for.
-    pub(crate) fn of_chroot(chroot: ZPath<'_>) -> Self {
+    pub(crate) fn from_chroot(chroot: ZPath<'_>) -> Self {
         let root = if chroot.is_root() {
             String::new()
         } else {
             chroot.as_str().to_owned()
         };
         Self {
-            given: root.len(),
+            chroot_len: root.len(),
             root,
             ..Self::default()
         }
@@ -75,7 +75,7 @@ impl View {
 
     /// The part of it that came with the connect string; `/` for none.
     pub(crate) fn chroot(&self) -> &str {
-        match &self.root[..self.given] {
+        match &self.root[..self.chroot_len] {
             "" => "/",
             chroot => chroot,
         }
@@ -86,16 +86,16 @@ impl View {
         self.root.len()
     }
 
-    pub(crate) fn retries(&self) -> &Retries {
+    pub(crate) fn retries(&self) -> &RetryMode {
         &self.retries
     }
 
     /// The only session in which requests of this view may be sent; any if none is given.
-    pub(crate) fn session(&self) -> Option<SessionId> {
-        self.session
+    pub(crate) fn pinned_session(&self) -> Option<SessionId> {
+        self.pinned_session
     }
 
-    pub(crate) fn with_retries(self, retries: Retries) -> Self {
+    pub(crate) fn with_retries(self, retries: RetryMode) -> Self {
         Self { retries, ..self }
     }
 
@@ -103,21 +103,25 @@ impl View {
     pub(crate) fn acl(&self, path: &str) -> Option<Cow<'_, [Acl]>> {
         Some(match self.acl.as_ref()? {
             AclRule::Always(acl) => Cow::Borrowed(acl),
-            AclRule::ByPath(rule) => Cow::Owned(rule(&self.below_chroot(path))),
+            AclRule::ByPath(rule) => Cow::Owned(rule(&self.chroot_relative_path(path))),
         })
     }
 
     /// Whether the schemas of this view allow it.
-    pub(crate) fn allows(&self, path: &str, act: Act<'_>) -> Result<(), SchemaViolation> {
+    pub(crate) fn check_schema(
+        &self,
+        path: &str,
+        action: SchemaAction<'_>,
+    ) -> Result<(), SchemaViolation> {
         match &self.schemas {
-            Some(schemas) => schemas.check(&self.below_chroot(path), &act),
+            Some(schemas) => schemas.check(&self.chroot_relative_path(path), &action),
             None => Ok(()),
         }
     }
 
     /// A path of this view as one without a namespace has it.
-    fn below_chroot<'p>(&self, path: &'p str) -> Cow<'p, str> {
-        match &self.root[self.given..] {
+    fn chroot_relative_path<'p>(&self, path: &'p str) -> Cow<'p, str> {
+        match &self.root[self.chroot_len..] {
             "" => Cow::Borrowed(path),
             root if path == "/" => Cow::Owned(root.to_owned()),
             root => Cow::Owned(format!("{root}{path}")),
@@ -125,7 +129,7 @@ impl View {
     }
 
     /// Data as the server is to have them.
-    pub(crate) fn to_store(&self, data: &Bytes) -> Bytes {
+    pub(crate) fn encode_data(&self, data: &Bytes) -> Bytes {
         #[cfg(feature = "gzip")]
         if self.gzip.is_some() {
             return crate::gzip::compress(data);
@@ -134,7 +138,7 @@ impl View {
     }
 
     /// Data that the server has, as this view shows them; or why it cannot.
-    pub(crate) fn to_show(&self, data: Bytes) -> Result<Bytes, Arc<str>> {
+    pub(crate) fn decode_data(&self, data: Bytes) -> Result<Bytes, Arc<str>> {
         #[cfg(feature = "gzip")]
         if let Some(limit) = self.gzip {
             return crate::gzip::decompress(data, limit);
@@ -146,21 +150,21 @@ impl View {
     pub(crate) fn for_deletes(&self) -> Self {
         Self {
             root: self.root.clone(),
-            given: self.given,
-            retries: Retries::Off,
+            chroot_len: self.chroot_len,
+            retries: RetryMode::Off,
             schemas: self.schemas.clone(),
-            session: self.session,
+            pinned_session: self.pinned_session,
             ..Self::default()
         }
     }
 
     pub(crate) fn base(&self) -> Self {
         let mut view = self.clone();
-        view.root.truncate(view.given);
+        view.root.truncate(view.chroot_len);
         view
     }
 
-    pub(crate) fn below(&self, path: ZPath<'_>) -> Self {
+    pub(crate) fn with_namespace(&self, path: ZPath<'_>) -> Self {
         let mut view = self.clone();
         if !path.is_root() {
             view.root.push_str(path.as_str());
@@ -169,7 +173,7 @@ impl View {
     }
 
     /// The path as the server knows it. `path` is checked; a sequential create may leave a `/` at its end.
-    pub(crate) fn full<'p>(&self, path: Cow<'p, str>, sequential: bool) -> Cow<'p, str> {
+    pub(crate) fn server_path<'p>(&self, path: Cow<'p, str>, sequential: bool) -> Cow<'p, str> {
         match (self.root.is_empty(), path == "/" && !sequential) {
             (true, _) => path,
             (false, true) => Cow::Owned(self.root.clone()),
@@ -178,13 +182,13 @@ impl View {
     }
 
     /// The path as a user of this view knows it. What lies outside of the view is left as it is.
-    pub(crate) fn strip<'p>(&self, full: &'p str) -> &'p str {
-        self.strip_inside(full).unwrap_or(full)
+    pub(crate) fn strip_root<'p>(&self, server_path: &'p str) -> &'p str {
+        self.try_strip_root(server_path).unwrap_or(server_path)
     }
 
     /// The same; `None` for what lies outside of the view.
-    pub(crate) fn strip_inside<'p>(&self, full: &'p str) -> Option<&'p str> {
-        match full.strip_prefix(self.root.as_str())? {
+    pub(crate) fn try_strip_root<'p>(&self, server_path: &'p str) -> Option<&'p str> {
+        match server_path.strip_prefix(self.root.as_str())? {
             "" if !self.root.is_empty() => Some("/"),
             rest if self.root.is_empty() || rest.starts_with('/') => Some(rest),
             _ => None,
@@ -193,7 +197,7 @@ impl View {
 }
 
 /// Checks the path of an operation. A sequential create is checked as it will be: with a digit at its end.
-pub(crate) fn check(path: &str, sequential: bool) -> Result<(), PathError> {
+pub(crate) fn validate_path(path: &str, sequential: bool) -> Result<(), PathError> {
     let checked = if sequential {
         check_path(&format!("{path}1"))
     } else {
@@ -211,60 +215,66 @@ mod tests {
     use super::*;
     use zk_proto::zpath;
 
-    fn full(view: &View, path: &str) -> String {
-        view.full(path.into(), false).into_owned()
+    fn server_path(view: &View, path: &str) -> String {
+        view.server_path(path.into(), false).into_owned()
     }
 
     #[test]
-    fn roots_go_on_and_come_off() {
-        let view = View::of_chroot(zpath!("/given")).below(zpath!("/app/x"));
+    fn root_is_prepended_and_stripped() {
+        let view = View::from_chroot(zpath!("/given")).with_namespace(zpath!("/app/x"));
         assert_eq!(
             (view.root(), view.base().root()),
             ("/given/app/x", "/given")
         );
-        assert_eq!(full(&view, "/"), "/given/app/x");
-        assert_eq!(full(&view, "/a"), "/given/app/x/a");
-        assert_eq!(view.full("/".into(), true), "/given/app/x/");
-        assert_eq!(view.strip("/given/app/x/a"), "/a");
-        assert_eq!(view.strip("/given/app/x"), "/");
+        assert_eq!(server_path(&view, "/"), "/given/app/x");
+        assert_eq!(server_path(&view, "/a"), "/given/app/x/a");
+        assert_eq!(view.server_path("/".into(), true), "/given/app/x/");
+        assert_eq!(view.strip_root("/given/app/x/a"), "/a");
+        assert_eq!(view.strip_root("/given/app/x"), "/");
         // On component borders only; what is outside stays as it is.
-        assert_eq!(view.strip("/given/app/xy"), "/given/app/xy");
-        assert_eq!(view.strip_inside("/given/app/xy"), None);
-        assert_eq!(view.strip("/other"), "/other");
+        assert_eq!(view.strip_root("/given/app/xy"), "/given/app/xy");
+        assert_eq!(view.try_strip_root("/given/app/xy"), None);
+        assert_eq!(view.strip_root("/other"), "/other");
     }
 
     #[test]
-    fn access_lists_and_schemas_see_the_namespace_but_not_the_chroot() {
-        let seen = |view: &View, path: &str| view.below_chroot(path).into_owned();
-        let view = View::of_chroot(zpath!("/given"));
-        assert_eq!((&*seen(&view, "/"), &*seen(&view, "/a")), ("/", "/a"));
-        let view = view.below(zpath!("/app"));
+    fn acl_and_schema_paths_include_namespace_but_not_chroot() {
+        let relative = |view: &View, path: &str| view.chroot_relative_path(path).into_owned();
+        let view = View::from_chroot(zpath!("/given"));
         assert_eq!(
-            (&*seen(&view, "/"), &*seen(&view, "/a")),
+            (&*relative(&view, "/"), &*relative(&view, "/a")),
+            ("/", "/a")
+        );
+        let view = view.with_namespace(zpath!("/app"));
+        assert_eq!(
+            (&*relative(&view, "/"), &*relative(&view, "/a")),
             ("/app", "/app/a")
         );
     }
 
     #[test]
-    fn no_root_changes_nothing() {
-        let view = View::of_chroot(ZPath::ROOT).below(ZPath::ROOT);
+    fn empty_root_leaves_paths_unchanged() {
+        let view = View::from_chroot(ZPath::ROOT).with_namespace(ZPath::ROOT);
         assert_eq!((view.root(), view.base().root()), ("/", "/"));
         for path in ["/", "/a", "/a/b"] {
-            assert_eq!((full(&view, path).as_str(), view.strip(path)), (path, path));
+            assert_eq!(
+                (server_path(&view, path).as_str(), view.strip_root(path)),
+                (path, path)
+            );
         }
     }
 
     #[test]
-    fn sequential_creates_may_end_in_a_slash() {
+    fn sequential_path_may_end_in_slash() {
         assert!(
-            check("/queue/", true).is_ok()
-                && check("/queue/.", true).is_ok()
-                && check("/", true).is_ok()
+            validate_path("/queue/", true).is_ok()
+                && validate_path("/queue/.", true).is_ok()
+                && validate_path("/", true).is_ok()
         );
         assert!(
-            check("/queue/", false).is_err()
-                && check("", true).is_err()
-                && check("/a//", true).is_err()
+            validate_path("/queue/", false).is_err()
+                && validate_path("", true).is_err()
+                && validate_path("/a//", true).is_err()
         );
     }
 }

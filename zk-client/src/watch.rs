@@ -9,7 +9,7 @@
 //!   since then fires them at once. A node that was deleted and created again meanwhile shows as one change.
 //! * **Persistent watches** are set again too, but servers send no events for what happened meanwhile. The stream then
 //!   yields a [`Gap`](EventKind::Gap): read again what you watch.
-//! * **The end of the session** ends every watch. It yields an [`End`](EventKind::End), and then the stream is over. A new
+//! * **The end of the session** ends every watch. It yields an [`Closed`](EventKind::Closed), and then the stream is over. A new
 //!   session has no watches.
 //!
 //! # Several watches on one path
@@ -57,7 +57,7 @@ pub enum EventKind {
     Gap,
     /// The watch is over because its session is, or because the client was closed: [`Client::state`](crate::Client::state)
     /// tells which.
-    End,
+    Closed,
 }
 
 /// What a watch tells.
@@ -99,7 +99,7 @@ impl WatchedEvent {
 /// let (node, changed) = client.get_data("/config").watch().await?;
 /// # client.set_data("/config", "off").await?;
 /// let event = changed.await;
-/// if event.kind != EventKind::End {
+/// if event.kind != EventKind::Closed {
 ///     println!("{:?} was; now {:?}", node.data, client.get_data("/config").await?.data);
 /// }
 /// # Ok(()) }
@@ -139,7 +139,7 @@ impl Future for OneshotWatch {
         // A registration that ends without an event was ended by the client.
         self.inner
             .poll(cx)
-            .map(|event| event.unwrap_or_else(|| self.inner.closed()))
+            .map(|event| event.unwrap_or_else(|| self.inner.closed_event()))
     }
 }
 
@@ -156,7 +156,7 @@ impl Future for OneshotWatch {
 #[doc(alias("PersistentWatcher", "Watcher", "CuratorWatcher", "removeWatches"))]
 pub struct PersistentWatch {
     inner: Inner,
-    ended: bool,
+    closed: bool,
 }
 
 impl PersistentWatch {
@@ -167,7 +167,7 @@ impl PersistentWatch {
                 view,
                 path,
             },
-            ended: false,
+            closed: false,
         }
     }
 
@@ -176,7 +176,7 @@ impl PersistentWatch {
         self.inner.path.as_path()
     }
 
-    /// The next event; `None` after the one that is the [`End`](EventKind::End).
+    /// The next event; `None` after the one that is the [`Closed`](EventKind::Closed).
     ///
     /// # Cancellation
     ///
@@ -190,12 +190,12 @@ impl Stream for PersistentWatch {
     type Item = WatchedEvent;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<WatchedEvent>> {
-        if self.ended {
+        if self.closed {
             return Poll::Ready(None);
         }
         self.inner.poll(cx).map(|event| {
-            let event = event.unwrap_or_else(|| self.inner.closed());
-            self.ended = event.kind == EventKind::End;
+            let event = event.unwrap_or_else(|| self.inner.closed_event());
+            self.closed = event.kind == EventKind::Closed;
             Some(event)
         })
     }
@@ -212,13 +212,13 @@ impl Inner {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchedEvent>> {
         self.registration
             .poll_event(cx)
-            .map(|event| event.map(|event| self.shown(event)))
+            .map(|event| event.map(|event| self.to_watched_event(event)))
     }
 
-    fn shown(&self, event: SessionEvent) -> WatchedEvent {
+    fn to_watched_event(&self, event: SessionEvent) -> WatchedEvent {
         // The event of a watch lies in its view; a path that the server made up is shown as it is, or as the watch's.
         let path =
-            ZPathBuf::new(self.view.strip(&event.path)).unwrap_or_else(|_| self.path.clone());
+            ZPathBuf::new(self.view.strip_root(&event.path)).unwrap_or_else(|_| self.path.clone());
         WatchedEvent {
             kind: match event.kind {
                 EventType::NODE_CREATED => EventKind::Created,
@@ -227,16 +227,16 @@ impl Inner {
                 EventType::NODE_CHILDREN_CHANGED => EventKind::ChildrenChanged,
                 // The session's task lets no others through: it is the connection that changed.
                 _ if event.state == KeeperState::SYNC_CONNECTED => EventKind::Gap,
-                _ => EventKind::End,
+                _ => EventKind::Closed,
             },
             path,
             zxid: event.zxid,
         }
     }
 
-    fn closed(&self) -> WatchedEvent {
+    fn closed_event(&self) -> WatchedEvent {
         WatchedEvent {
-            kind: EventKind::End,
+            kind: EventKind::Closed,
             path: self.path.clone(),
             zxid: None,
         }

@@ -184,13 +184,13 @@ impl Acl {
 
 /// A list of this one entry, for whoever takes an `impl Into<Vec<Acl>>`.
 impl From<Acl> for Vec<Acl> {
-    fn from(only: Acl) -> Self {
-        vec![only]
+    fn from(acl: Acl) -> Self {
+        vec![acl]
     }
 }
 
 /// The usual schemes and ids become statics, so that the lists of almost every create cost no allocation.
-fn interned(text: Ustring<'_>) -> Cow<'static, str> {
+fn intern(text: Ustring<'_>) -> Cow<'static, str> {
     match text.as_str() {
         Some("world") => Cow::Borrowed("world"),
         Some("anyone") => Cow::Borrowed("anyone"),
@@ -208,8 +208,8 @@ fn interned(text: Ustring<'_>) -> Cow<'static, str> {
 impl<'a> Decode<'a> for Id {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(Self {
-            scheme: interned(reader.ustring("scheme")?),
-            id: interned(reader.ustring("id")?),
+            scheme: intern(reader.ustring("scheme")?),
+            id: intern(reader.ustring("id")?),
         })
     }
 }
@@ -243,7 +243,7 @@ impl Encode for Acl {
 }
 
 /// The list of almost every create, as it travels: one entry, everything to `world:anyone`.
-const OPEN_LIST: [u8; 27] = *b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
+const ENCODED_OPEN_ACL: [u8; 27] = *b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 
 impl<'a> Field<'a> for Acl {
     fn read(reader: &mut Reader<'a>, _field: &'static str) -> Result<Self, DecodeError> {
@@ -258,7 +258,7 @@ impl<'a> Field<'a> for Acl {
         reader: &mut Reader<'a>,
         field: &'static str,
     ) -> Result<Option<Vec<Self>>, DecodeError> {
-        if reader.skip_if(&OPEN_LIST) {
+        if reader.skip_if(&ENCODED_OPEN_ACL) {
             return Ok(Some(vec![Self::open_unsafe()]));
         }
         reader.vector(field, Self::decode)
@@ -266,7 +266,7 @@ impl<'a> Field<'a> for Acl {
 
     fn write_vector(items: Option<&[Self]>, out: &mut BytesMut) {
         match items {
-            Some([only]) if *only == Self::open_unsafe() => out.extend_from_slice(&OPEN_LIST),
+            Some([acl]) if *acl == Self::open_unsafe() => out.extend_from_slice(&ENCODED_OPEN_ACL),
             _ => put_vector(out, items, |out, acl| acl.encode(out)),
         }
     }
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debug_output_of_an_id_has_no_hash_or_password() {
+    fn id_debug_hides_hash_and_password() {
         for (scheme, id, shown) in [
             ("digest", "bob:hash", "bob:<hidden>"),
             ("auth", "bob:password", "bob:<hidden>"),
@@ -291,28 +291,28 @@ mod tests {
     }
 
     #[test]
-    fn the_open_list_is_one_list_among_others() {
-        let closed = Acl {
+    fn open_acl_fast_path_matches_generic_encoding() {
+        let digest_acl = Acl {
             perms: Perms(31),
             id: Id::new("digest", "a:b"),
         };
         for list in [
             Some(vec![Acl::open_unsafe()]),
-            Some(vec![Acl::open_unsafe(), closed.clone()]),
-            Some(vec![closed, Acl::open_unsafe()]),
+            Some(vec![Acl::open_unsafe(), digest_acl.clone()]),
+            Some(vec![digest_acl, Acl::open_unsafe()]),
             Some(vec![Acl::read_unsafe()]),
             Some(vec![]),
             None,
         ] {
-            let mut short = BytesMut::new();
-            Acl::write_vector(list.as_deref(), &mut short);
-            let mut plain = BytesMut::new();
-            put_vector(&mut plain, list.as_deref(), |out, acl| acl.encode(out));
-            assert_eq!(short, plain);
-            let bytes: Bytes = short.freeze();
+            let mut fast_path = BytesMut::new();
+            Acl::write_vector(list.as_deref(), &mut fast_path);
+            let mut generic = BytesMut::new();
+            put_vector(&mut generic, list.as_deref(), |out, acl| acl.encode(out));
+            assert_eq!(fast_path, generic);
+            let bytes: Bytes = fast_path.freeze();
             for end in 0..bytes.len() {
-                let cut = bytes.slice(..end);
-                let mut reader = Reader::new(&cut, "List");
+                let truncated = bytes.slice(..end);
+                let mut reader = Reader::new(&truncated, "List");
                 assert!(Acl::read_vector(&mut reader, "acl").is_err());
             }
             let mut reader = Reader::new(&bytes, "List");

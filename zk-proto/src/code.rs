@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_codes_are_carried_and_readable() {
+    fn known_and_unknown_codes_format_readably() {
         assert_eq!(OpCode(77).to_string(), "opcode 77");
         assert_eq!(format!("{:?}", ErrorCode::NO_NODE), "NO_NODE(-101)");
         assert_eq!(OpCode::GET_DATA.to_string(), "GET_DATA");

@@ -135,7 +135,7 @@ impl EphemeralOwner {
 
     /// What clients see: the session of an ephemeral node, else 0.
     #[must_use]
-    pub const fn visible(self) -> SessionId {
+    pub const fn client_visible(self) -> SessionId {
         match self {
             Self::Session(session) => session,
             Self::None | Self::Container | Self::Ttl(_) => SessionId(0),
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_survive_the_round_trip() {
+    fn ephemeral_owner_round_trips() {
         for owner in [
             EphemeralOwner::None,
             EphemeralOwner::Session(SessionId(0x0100_0014_242a_0000)),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_survive_the_round_trip() {
+    fn create_mode_round_trips() {
         for flags in -2..9 {
             assert_eq!(
                 CreateMode::from_flags(flags)
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn ttls_are_whole_milliseconds_in_forty_bits() {
+    fn ttl_rounds_up_to_millis_and_must_fit_40_bits() {
         assert_eq!(ttl_ms(Duration::ZERO), None);
         assert_eq!(ttl_ms(Duration::from_nanos(1)), Some(1));
         assert_eq!(

@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The largest frame Apache ZooKeeper accepts by default (`jute.maxbuffer`), in bytes, without the length itself.
-pub const DEFAULT_MAX_FRAME: usize = 0xf_ffff;
+pub const DEFAULT_MAX_FRAME_BYTES: usize = 0xf_ffff;
 
 /// A length that no frame may have. The connection cannot be read on from here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,15 +61,15 @@ impl FrameDecoder {
     /// # Errors
     /// When the announced length is negative or above the limit. `buffer` is left as it is.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
-        let Some(head) = buffer.first_chunk::<4>() else {
+        let Some(prefix) = buffer.first_chunk::<4>() else {
             return Ok(None);
         };
-        let announced = i32::from_be_bytes(*head);
-        let length = match usize::try_from(announced) {
+        let declared_len = i32::from_be_bytes(*prefix);
+        let length = match usize::try_from(declared_len) {
             Ok(length) if length <= self.max => length,
             _ => {
                 return Err(FrameError {
-                    length: announced,
+                    length: declared_len,
                     max: self.max,
                 });
             }
@@ -85,15 +85,15 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// As [`decode`](Self::decode).
-    pub fn missing(&self, buffer: &BytesMut) -> Result<Option<usize>, FrameError> {
-        let Some(head) = buffer.first_chunk::<4>() else {
+    pub fn bytes_needed(&self, buffer: &BytesMut) -> Result<Option<usize>, FrameError> {
+        let Some(prefix) = buffer.first_chunk::<4>() else {
             return Ok(None);
         };
-        let announced = i32::from_be_bytes(*head);
-        match usize::try_from(announced) {
+        let declared_len = i32::from_be_bytes(*prefix);
+        match usize::try_from(declared_len) {
             Ok(length) if length <= self.max => Ok(Some((length + 4).saturating_sub(buffer.len()))),
             _ => Err(FrameError {
-                length: announced,
+                length: declared_len,
                 max: self.max,
             }),
         }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_at_and_beyond_the_bounds() {
+    fn decode_enforces_frame_length_bounds() {
         let decoder = FrameDecoder::new(3);
         let decode = |bytes: &[u8]| decoder.decode(&mut BytesMut::from(bytes));
         assert_eq!(decode(&[0, 0, 0]), Ok(None));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_length_reserves_nothing() {
+    fn declared_length_does_not_allocate() {
         let mut buffer = BytesMut::with_capacity(8);
         buffer.put_i32(0x7fff_fff0);
         let before = buffer.capacity();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_nested_in_one_buffer() {
+    fn consecutive_frames_round_trip_in_one_buffer() {
         let mut out = BytesMut::new();
         for text in ["", "a", "bcd"] {
             let mark = begin_frame(&mut out);

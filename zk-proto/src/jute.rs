@@ -132,15 +132,15 @@ impl<'a> Reader<'a> {
 
     /// Steps over `expected` if that is what comes next.
     pub(crate) fn skip_if(&mut self, expected: &[u8]) -> bool {
-        let next = self.frame[self.position..self.end].starts_with(expected);
-        if next {
+        let matches = self.frame[self.position..self.end].starts_with(expected);
+        if matches {
             self.position += expected.len();
         }
-        next
+        matches
     }
 
     /// Ends reading at `end`, which must lie in what is left. Returns where it ended before.
-    pub(crate) fn limit(&mut self, end: usize) -> usize {
+    pub(crate) fn push_limit(&mut self, end: usize) -> usize {
         debug_assert!(
             (self.position..=self.end).contains(&end),
             "a limit lies in what is left"
@@ -148,9 +148,9 @@ impl<'a> Reader<'a> {
         std::mem::replace(&mut self.end, end)
     }
 
-    /// Undoes [`limit`](Self::limit) and goes on behind the limited part, read to its end or not.
-    pub(crate) fn unlimit(&mut self, end_before: usize, position: usize) {
-        self.end = end_before;
+    /// Undoes [`push_limit`](Self::push_limit) and goes on behind the limited part, read to its end or not.
+    pub(crate) fn pop_limit(&mut self, previous_end: usize, position: usize) {
+        self.end = previous_end;
         self.position = position;
     }
 
@@ -340,8 +340,8 @@ pub fn put_vector<T>(
         None => out.put_i32(-1),
         Some(items) => {
             put_count(out, items.len());
-            for each in items {
-                item(out, each);
+            for element in items {
+                item(out, element);
             }
         }
     }

@@ -37,7 +37,7 @@ pub struct PathError {
 
 impl fmt::Display for PathError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.kind {
+        let problem = match self.kind {
             PathErrorKind::Empty => "is empty",
             PathErrorKind::Relative => "does not start with '/'",
             PathErrorKind::TrailingSlash => "ends with '/'",
@@ -45,7 +45,7 @@ impl fmt::Display for PathError {
             PathErrorKind::DotComponent => "has a component '.' or '..'",
             PathErrorKind::BadCharacter => "has a character that ZooKeeper refuses",
         };
-        write!(f, "path {:?} {what} (byte {})", self.path, self.offset)
+        write!(f, "path {:?} {problem} (byte {})", self.path, self.offset)
     }
 }
 
@@ -64,37 +64,37 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
         return Err((0, PathErrorKind::Relative));
     }
     let mut start = 1;
-    let mut at = 1;
-    while at < bytes.len() {
-        if let Some(eight) = bytes.split_at(at).1.first_chunk() {
-            let passed = ordinary(*eight);
-            at += passed;
-            if passed == eight.len() {
+    let mut pos = 1;
+    while pos < bytes.len() {
+        if let Some(chunk) = bytes.split_at(pos).1.first_chunk() {
+            let skipped = count_plain_ascii(*chunk);
+            pos += skipped;
+            if skipped == chunk.len() {
                 continue;
             }
         }
-        let byte = bytes[at];
+        let byte = bytes[pos];
         // Most of any path: a printable ASCII character that is no slash.
         if byte > b'/' && byte < 0x7f {
-            at += 1;
+            pos += 1;
             continue;
         }
         if byte == b'/' {
-            match component(bytes, start, at) {
+            match check_component(bytes, start, pos) {
                 Ok(()) => {}
                 Err(kind) => return Err((start, kind)),
             }
-            start = at + 1;
-        } else if is_refused(bytes, at) {
-            return Err((at, PathErrorKind::BadCharacter));
+            start = pos + 1;
+        } else if is_illegal_char(bytes, pos) {
+            return Err((pos, PathErrorKind::BadCharacter));
         }
-        at += 1;
+        pos += 1;
     }
     if bytes.len() > 1 {
         if start == bytes.len() {
             return Err((start - 1, PathErrorKind::TrailingSlash));
         }
-        match component(bytes, start, at) {
+        match check_component(bytes, start, pos) {
             Ok(()) => {}
             Err(kind) => return Err((start, kind)),
         }
@@ -104,21 +104,21 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
 
 /// How many of the eight bytes, from the first on, are printable ASCII and no slash. They are looked at together, because paths
 /// are checked often and are mostly that.
-const fn ordinary(eight: [u8; 8]) -> usize {
-    const fn each(byte: u8) -> u64 {
+const fn count_plain_ascii(chunk: [u8; 8]) -> usize {
+    const fn splat(byte: u8) -> u64 {
         u64::from_le_bytes([byte; 8])
     }
-    let eight = u64::from_le_bytes(eight);
+    let chunk = u64::from_le_bytes(chunk);
     // A byte's highest bit tells whether the sum reaches 0x80. Only bytes from 0x80 on, which are not ordinary themselves, carry
     // over into those behind them.
-    let control = !eight.wrapping_add(each(0x80 - b' '));
-    let delete = eight.wrapping_add(each(0x80 - 0x7f));
-    let slash = !(eight ^ each(b'/')).wrapping_add(each(0x7f));
-    let others = (eight | control | delete | slash) & each(0x80);
-    others.trailing_zeros() as usize / 8
+    let control = !chunk.wrapping_add(splat(0x80 - b' '));
+    let delete = chunk.wrapping_add(splat(0x80 - 0x7f));
+    let slash = !(chunk ^ splat(b'/')).wrapping_add(splat(0x7f));
+    let special = (chunk | control | delete | slash) & splat(0x80);
+    special.trailing_zeros() as usize / 8
 }
 
-const fn component(bytes: &[u8], start: usize, end: usize) -> Result<(), PathErrorKind> {
+const fn check_component(bytes: &[u8], start: usize, end: usize) -> Result<(), PathErrorKind> {
     match end - start {
         0 => Err(PathErrorKind::EmptyComponent),
         1 if bytes[start] == b'.' => Err(PathErrorKind::DotComponent),
@@ -127,15 +127,15 @@ const fn component(bytes: &[u8], start: usize, end: usize) -> Result<(), PathErr
     }
 }
 
-/// Whether the character starting at `at` is in a refused range. Works on UTF-8 bytes so that it can run at compile time:
+/// Whether the character starting at `pos` is in a refused range. Works on UTF-8 bytes so that it can run at compile time:
 /// U+0000..=U+001F, U+007F..=U+009F, U+D800..=U+F8FF (only U+E000.. can occur in UTF-8), U+FFF0..=U+FFFF, and everything
 /// above U+FFFF, which Java sees as surrogates.
-const fn is_refused(bytes: &[u8], at: usize) -> bool {
-    match bytes[at] {
+const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
+    match bytes[pos] {
         0x00..=0x1f | 0x7f => true,
-        0xc2 => bytes[at + 1] <= 0x9f,
+        0xc2 => bytes[pos + 1] <= 0x9f,
         0xee => true,
-        0xef => bytes[at + 1] <= 0xa3 || (bytes[at + 1] == 0xbf && bytes[at + 2] >= 0xb0),
+        0xef => bytes[pos + 1] <= 0xa3 || (bytes[pos + 1] == 0xbf && bytes[pos + 2] >= 0xb0),
         0xf0..=0xff => true,
         _ => false,
     }
@@ -240,8 +240,8 @@ impl<'a> ZPath<'a> {
     /// When the result is not a valid path.
     #[doc(alias = "makePath")]
     pub fn join(self, relative: &str) -> Result<ZPathBuf, PathError> {
-        let above = if self.is_root() { "" } else { self.0 };
-        ZPathBuf::new([above, "/", relative].concat())
+        let prefix = if self.is_root() { "" } else { self.0 };
+        ZPathBuf::new([prefix, "/", relative].concat())
     }
 
     /// Whether `ancestor` is this path or lies above it.
@@ -256,7 +256,7 @@ impl<'a> ZPath<'a> {
 
     /// This path as the server knows it, seen by a client that lives under `chroot`.
     #[must_use]
-    pub fn under(self, chroot: ZPath<'_>) -> ZPathBuf {
+    pub fn prepend_chroot(self, chroot: ZPath<'_>) -> ZPathBuf {
         match (chroot.is_root(), self.is_root()) {
             (true, _) => self.to_owned(),
             (false, true) => chroot.to_owned(),
@@ -420,7 +420,7 @@ mod tests {
     use super::*;
 
     /// ZooKeeper's rules, written the slow and plain way.
-    fn model(path: &str) -> bool {
+    fn is_valid_reference(path: &str) -> bool {
         path == "/"
             || (path.starts_with('/')
                 && path[1..].split('/').all(|part| !matches!(part, "" | "." | ".."))
@@ -430,12 +430,12 @@ mod tests {
     }
 
     #[test]
-    fn agrees_with_the_plain_rules_on_every_character() {
+    fn check_path_matches_reference_for_every_char() {
         for character in '\0'..=char::MAX {
             let path = format!("/a{character}");
             assert_eq!(
                 check_path(&path).is_ok(),
-                model(&path),
+                is_valid_reference(&path),
                 "{path:?} U+{:04X}",
                 character as u32
             );
@@ -444,21 +444,25 @@ mod tests {
 
     /// Long runs of ordinary characters are passed over together.
     #[test]
-    fn agrees_with_the_plain_rules_wherever_a_character_stands() {
+    fn check_path_matches_reference_at_every_offset() {
         for character in ('\0'..='\u{a0}').chain(['\u{d7ff}', '\u{e000}', '\u{ffff}', '\u{10000}'])
         {
             for before in 0..20 {
-                for behind in 0..20 {
-                    let [before, behind] = [before, behind].map(|count| "-".repeat(count));
-                    let path = format!("/{before}{character}{behind}");
-                    assert_eq!(check_path(&path).is_ok(), model(&path), "{path:?}");
+                for after in 0..20 {
+                    let [before, after] = [before, after].map(|count| "-".repeat(count));
+                    let path = format!("/{before}{character}{after}");
+                    assert_eq!(
+                        check_path(&path).is_ok(),
+                        is_valid_reference(&path),
+                        "{path:?}"
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn refusals_name_what_and_where() {
+    fn path_error_reports_kind_and_offset() {
         let table = [
             ("", 0, PathErrorKind::Empty),
             ("zzz", 0, PathErrorKind::Relative),
@@ -483,13 +487,13 @@ mod tests {
             ZPath::new("/a//b").unwrap_err().to_string(),
             "path \"/a//b\" has an empty component (byte 3)"
         );
-        for good in ["/", "/a", "/...", "/.a", "/a.", "/é/中"] {
-            assert!(ZPath::new(good).is_ok(), "{good}");
+        for valid in ["/", "/a", "/...", "/.a", "/a.", "/é/中"] {
+            assert!(ZPath::new(valid).is_ok(), "{valid}");
         }
     }
 
     #[test]
-    fn parents_names_and_chroots() {
+    fn parent_name_join_and_chroot_operations() {
         let path = zpath!("/a/b");
         assert_eq!(
             (path.parent(), path.name()),
@@ -497,9 +501,9 @@ mod tests {
         );
         assert_eq!(zpath!("/a").parent(), Some(ZPath::ROOT));
         assert_eq!((ZPath::ROOT.parent(), ZPath::ROOT.name()), (None, None));
-        assert_eq!(path.under(zpath!("/x")).as_str(), "/x/a/b");
-        assert_eq!(ZPath::ROOT.under(zpath!("/x")).as_str(), "/x");
-        assert_eq!(path.under(ZPath::ROOT).as_str(), "/a/b");
+        assert_eq!(path.prepend_chroot(zpath!("/x")).as_str(), "/x/a/b");
+        assert_eq!(ZPath::ROOT.prepend_chroot(zpath!("/x")).as_str(), "/x");
+        assert_eq!(path.prepend_chroot(ZPath::ROOT).as_str(), "/a/b");
         assert_eq!(
             zpath!("/x/a").strip_chroot(zpath!("/x")),
             Some(zpath!("/a"))

@@ -53,21 +53,21 @@ pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
         .split('\n')
         .map(|line| line.strip_suffix('\r').unwrap_or(line))
         .enumerate();
-    while let Some((number, first)) = lines.next() {
-        let first = first.trim_start_matches(BLANK);
+    while let Some((index, first)) = lines.next() {
+        let first = first.trim_start_matches(WHITESPACE);
         if first.is_empty() || first.starts_with(['#', '!']) {
             continue;
         }
-        let mut logical = first.to_owned();
-        while ends_in_continuation(&logical) {
-            logical.pop();
+        let mut logical_line = first.to_owned();
+        while ends_in_continuation(&logical_line) {
+            logical_line.pop();
             match lines.next() {
-                Some((_, next)) => logical.push_str(next.trim_start_matches(BLANK)),
+                Some((_, next)) => logical_line.push_str(next.trim_start_matches(WHITESPACE)),
                 None => break,
             }
         }
-        let line = number + 1;
-        let (key, value) = split(&logical);
+        let line = index + 1;
+        let (key, value) = split_key_value(&logical_line);
         properties.push(Property {
             line,
             key: unescape(key, line)?,
@@ -77,27 +77,27 @@ pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
     Ok(properties)
 }
 
-const BLANK: [char; 3] = [' ', '\t', '\x0c'];
+const WHITESPACE: [char; 3] = [' ', '\t', '\x0c'];
 
 /// Whether a line ends in an odd number of backslashes.
 fn ends_in_continuation(line: &str) -> bool {
     line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 
-fn split(logical: &str) -> (&str, &str) {
+fn split_key_value(logical_line: &str) -> (&str, &str) {
     let mut escaped = false;
-    let end = logical
+    let end = logical_line
         .char_indices()
         .find(|(_, c)| {
-            let separates = !escaped && (*c == '=' || *c == ':' || BLANK.contains(c));
+            let is_separator = !escaped && (*c == '=' || *c == ':' || WHITESPACE.contains(c));
             escaped = *c == '\\' && !escaped;
-            separates
+            is_separator
         })
-        .map_or(logical.len(), |(at, _)| at);
-    let (key, rest) = logical.split_at(end);
-    let rest = rest.trim_start_matches(BLANK);
+        .map_or(logical_line.len(), |(pos, _)| pos);
+    let (key, rest) = logical_line.split_at(end);
+    let rest = rest.trim_start_matches(WHITESPACE);
     let rest = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-    (key, rest.trim_start_matches(BLANK))
+    (key, rest.trim_start_matches(WHITESPACE))
 }
 
 fn unescape(text: &str, line: usize) -> Result<String, MalformedEscape> {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn separators_comments_and_blanks() {
+    fn parses_separators_comments_and_whitespace() {
         for text in [
             "a=b",
             "a:b",
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn continuation_and_escapes() {
+    fn parses_continuations_and_escapes() {
         assert_eq!(pairs("a=b\\\n   c"), pair("a", "bc"));
         assert_eq!(pairs("a=b\\\\\nc=d").len(), 2);
         assert_eq!(pairs("a\\=b=c\\:d"), pair("a=b", "c:d"));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_those_on_which_a_property_begins() {
+    fn line_number_is_first_line_of_property() {
         let lines: Vec<_> = parse("# c\na=1\\\n 2\n\nb=3")
             .unwrap()
             .iter()

@@ -4,12 +4,12 @@
 //! `/zookeeper/quota/a/zookeeper_stats` has the usage, which servers keep. Both are ordinary nodes that hold text.
 //!
 //! ```
-//! use zk_proto::quota::{LIMITS, Track, node_of};
+//! use zk_proto::quota::{LIMITS_NODE, StatsTrack, quota_node_path};
 //!
-//! let limits = Track { count: 100, ..Track::NONE };
-//! assert_eq!(node_of("/app", LIMITS), "/zookeeper/quota/app/zookeeper_limits");
+//! let limits = StatsTrack { count: 100, ..StatsTrack::NONE };
+//! assert_eq!(quota_node_path("/app", LIMITS_NODE), "/zookeeper/quota/app/zookeeper_limits");
 //! assert_eq!(limits.to_string(), "count=100,bytes=-1=;byteHardLimit=-1;countHardLimit=-1");
-//! assert_eq!(Track::parse(limits.to_string().as_bytes()), limits);
+//! assert_eq!(StatsTrack::parse(limits.to_string().as_bytes()), limits);
 //! ```
 
 use std::fmt;
@@ -17,31 +17,30 @@ use std::fmt;
 /// Above all quota nodes.
 pub const QUOTA_ROOT: &str = "/zookeeper/quota";
 /// The last component of a node that holds limits.
-pub const LIMITS: &str = "zookeeper_limits";
+pub const LIMITS_NODE: &str = "zookeeper_limits";
 /// The last component of a node that holds usage.
-pub const STATS: &str = "zookeeper_stats";
+pub const STATS_NODE: &str = "zookeeper_stats";
 
-/// The node that holds the limits or the usage of `subject`, which is a path and not the root.
+/// The node that holds the limits or the usage of `target`, which is a path and not the root.
 #[must_use]
-pub fn node_of(subject: &str, name: &str) -> String {
-    format!("{QUOTA_ROOT}{subject}/{name}")
+pub fn quota_node_path(target: &str, name: &str) -> String {
+    format!("{QUOTA_ROOT}{target}/{name}")
 }
 
 /// The path a quota node speaks of and which of the two nodes it is, if `path` is one.
 #[must_use]
-pub fn quota_node(path: &str) -> Option<(&str, &str)> {
-    let (subject, name) = path.strip_prefix(QUOTA_ROOT)?.rsplit_once('/')?;
-    (!subject.is_empty() && matches!(name, LIMITS | STATS)).then_some((subject, name))
+pub fn parse_quota_node_path(path: &str) -> Option<(&str, &str)> {
+    let (target, name) = path.strip_prefix(QUOTA_ROOT)?.rsplit_once('/')?;
+    (!target.is_empty() && matches!(name, LIMITS_NODE | STATS_NODE)).then_some((target, name))
 }
 
 /// The longest text that is read: four numbers with their names take a quarter of it. Clients write these texts, and each
 /// change below the path reads them.
-const LONGEST: usize = 512;
+const MAX_TEXT_BYTES: usize = 512;
 
 /// Numbers of a limits or stats node; -1 stands for none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(alias = "StatsTrack")]
-pub struct Track {
+pub struct StatsTrack {
     /// Nodes.
     pub count: i64,
     /// Bytes of data.
@@ -52,7 +51,7 @@ pub struct Track {
     pub bytes_hard: i64,
 }
 
-impl Track {
+impl StatsTrack {
     /// Without any number.
     pub const NONE: Self = Self {
         count: -1,
@@ -66,7 +65,7 @@ impl Track {
     #[must_use]
     pub fn parse(text: &[u8]) -> Self {
         let mut track = Self::NONE;
-        if text.len() > LONGEST {
+        if text.len() > MAX_TEXT_BYTES {
             return track;
         }
         for pair in String::from_utf8_lossy(text).split([',', ';']) {
@@ -89,13 +88,13 @@ impl Track {
 
     /// Usage as text.
     #[must_use]
-    pub fn usage(count: i64, bytes: i64) -> String {
+    pub fn format_usage(count: i64, bytes: i64) -> String {
         format!("count={count},bytes={bytes}")
     }
 }
 
 /// Limits, in the form that servers before 3.7 understand, too: they read no further than the second `=`.
-impl fmt::Display for Track {
+impl fmt::Display for StatsTrack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             count,
@@ -115,33 +114,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_in_both_forms() {
-        let track = Track::parse(b"count=-1,bytes=-1=;byteHardLimit=10;countHardLimit=2");
-        let limits = Track {
+    fn parses_soft_and_hard_limits() {
+        let track = StatsTrack::parse(b"count=-1,bytes=-1=;byteHardLimit=10;countHardLimit=2");
+        let limits = StatsTrack {
             count_hard: 2,
             bytes_hard: 10,
-            ..Track::NONE
+            ..StatsTrack::NONE
         };
         assert_eq!(track, limits);
-        let count = Track {
+        let count = StatsTrack {
             count: 3,
-            ..Track::NONE
+            ..StatsTrack::NONE
         };
-        assert_eq!(Track::parse(b"count=3,,bytes="), count);
+        assert_eq!(StatsTrack::parse(b"count=3,,bytes="), count);
     }
 
     #[test]
-    fn a_text_that_no_tool_writes_is_not_read() {
+    fn oversized_text_parses_as_no_limits() {
         let text = format!("count=3{}", ",".repeat(1 << 20));
-        assert_eq!(Track::parse(text.as_bytes()), Track::NONE);
+        assert_eq!(StatsTrack::parse(text.as_bytes()), StatsTrack::NONE);
     }
 
     #[test]
-    fn quota_nodes_name_their_subject() {
-        for name in [LIMITS, STATS] {
-            assert_eq!(quota_node(&node_of("/a/b", name)), Some(("/a/b", name)));
+    fn quota_node_path_round_trips() {
+        for name in [LIMITS_NODE, STATS_NODE] {
+            assert_eq!(
+                parse_quota_node_path(&quota_node_path("/a/b", name)),
+                Some(("/a/b", name))
+            );
         }
-        assert_eq!(quota_node("/zookeeper/quota/zookeeper_limits"), None);
-        assert_eq!(quota_node("/zookeeper/quota/a/b"), None);
+        assert_eq!(
+            parse_quota_node_path("/zookeeper/quota/zookeeper_limits"),
+            None
+        );
+        assert_eq!(parse_quota_node_path("/zookeeper/quota/a/b"), None);
     }
 }

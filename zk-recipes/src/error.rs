@@ -8,10 +8,10 @@ use bytes::Bytes;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
-use crate::kit::hold_state::Loss;
-use crate::kit::setback::Setback;
-use crate::kit::stop::Stop;
-use crate::queues::QueueKind;
+use crate::contenders::RecipeKind;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::hold_state::LossReason;
+use crate::kit::stop::StopReason;
 
 /// What went wrong, and at which path. Its text says what to do next.
 ///
@@ -35,9 +35,9 @@ pub struct Error {
     path: String,
     kind: ErrorKind,
     /// What the client says of a session that was lost, or is not heard of.
-    why: Option<Arc<str>>,
+    loss_detail: Option<Arc<str>>,
     /// What to do next, where that is not to acquire it again.
-    next: Option<&'static str>,
+    hint: Option<&'static str>,
 }
 
 /// The same text as with `{}`: it is what `unwrap`, and a `main` that returns the error, print. `{:#?}` shows the parts.
@@ -60,10 +60,10 @@ impl fmt::Debug for Error {
 pub enum ErrorKind {
     /// Something was held, or waited for by a recipe that is told to fail then, and is no more: this client does not have it, and
     /// another one may.
-    Lost(Loss),
+    Lost(LossReason),
     /// The safety deadline has passed, so another client may hold this now. Whether this client
-    /// still does is not known yet; [`settled`](crate::Guard::settled) waits until it is.
-    Unsafe,
+    /// still does is not known yet; [`wait_resolved`](crate::Guard::wait_resolved) waits until it is.
+    MayHaveExpired,
     /// Whether something is held is in doubt, because the connection is lost. See
     /// [`HoldState::Suspended`](crate::HoldState::Suspended).
     Suspended,
@@ -74,7 +74,7 @@ pub enum ErrorKind {
     Request(zk_client::Error),
     /// The node of a [`SharedCount`](crate::SharedCount) or a [`DistributedAtomicLong`](crate::DistributedAtomicLong) holds so many bytes,
     /// which are less than a number has.
-    NotACount {
+    InvalidCounter {
         /// How many there are.
         bytes: usize,
         /// How many a number has.
@@ -87,27 +87,27 @@ pub enum ErrorKind {
     VersionWrapped,
     /// The data of a node are no value of the program's type, or those of several nodes together make none: this is why, and what to do. Of a
     /// `Configuration`, the error's path is that of the node that is to blame.
-    BadValue(Arc<str>),
+    Deserialize(Arc<str>),
     /// A value cannot be written in the format of its node, for this reason. Nothing was sent.
-    Unwritable(Arc<str>),
+    Serialize(Arc<str>),
     /// More leases were asked for than there ever are, or none. Nothing was sent.
-    BadLeases {
+    InvalidLeaseCount {
         /// How many were asked for.
-        asked: u32,
+        requested: u32,
         /// How many there are.
-        leases: u32,
+        max_leases: u32,
     },
     /// The locks of a multi-lock or the paths of a queue do not go together, or a barrier is for nobody. Nothing was sent.
-    BadMembers(&'static str),
+    InvalidArgument(&'static str),
     /// A member of a [`CyclicBarrier`](crate::CyclicBarrier) was lost before all had arrived, and all are told so. Whoever waits again does
     /// so for the next generation.
     #[doc(alias = "BrokenBarrierException")]
-    Broken {
+    BarrierBroken {
         /// The generation that nobody passed.
         generation: u64,
     },
     /// The members of a [`CyclicBarrier`](crate::CyclicBarrier) do not agree with whoever wants to join. He did not.
-    OtherTerms {
+    BarrierConfigMismatch {
         /// How many members it is for, as those say who are there.
         members: usize,
         /// Whether the loss of a member breaks a generation.
@@ -116,33 +116,33 @@ pub enum ErrorKind {
     /// A transaction with this id is not finished yet. Nothing was begun.
     TransactionExists,
     /// There is no such transaction any more: its coordinator has finished it, or somebody has deleted its node.
-    NoTransaction,
+    TransactionNotFound,
     /// A participant has said no to a transaction, and another process has said yes for it before. That yes counts.
-    VotedOtherwise,
+    ConflictingVote,
     /// Another process has begun to coordinate transactions at this path. This one began nothing.
-    NotCoordinating,
+    NotCoordinator,
     /// The node of a transaction holds something else, or what a newer version has written.
-    NotATransaction,
+    InvalidTransaction,
     /// An owner holds the lock for reading and asked for it for writing: it would wait for itself. Nothing was sent. Release it
     /// first.
     #[doc(alias = "upgrade")]
-    HeldForReading,
+    UpgradeWouldDeadlock,
     /// A node is in the place of one that is to be kept, and is of another kind: it could hold what somebody needs, and is left alone.
     /// Delete it, or choose another path.
-    InTheWay {
+    NodeKindConflict {
         /// Whether it is an ephemeral one.
         ephemeral: bool,
     },
     /// The path is used by another recipe, of this crate, Curator or kazoo: the nodes of the two do not wait for each other, and both would
     /// hold. This one came second, and does not take part. See [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
-    OtherRecipe {
+    RecipeConflict {
         /// The node of the other one that shows it: a child of the path, or `leases/` and the name of a lease.
         node: String,
     },
     /// Leadership is handed over by whoever has it, and this one does not lead, or not any more. The queue is as it was.
-    NotLeading,
+    NotLeader,
     /// Nobody who waits behind the leader has this id. The queue is as it was.
-    NoParticipant {
+    ParticipantNotFound {
         /// The id that was asked for.
         id: String,
     },
@@ -159,7 +159,7 @@ pub enum ErrorKind {
     /// was sent.
     NotRevocable,
     /// The guard is not one of this lock, held for writing. Nothing was sent.
-    NotTheWriter,
+    WriteLockNotHeld,
     /// The recipe's path, or with a node's name that node's path, is malformed. Nothing was sent.
     BadPath(PathError),
     /// Nodes of this name, with a sequence number behind it, could not be told from others: it is empty, has a slash, or
@@ -173,15 +173,15 @@ pub enum ErrorKind {
         limit: u32,
     },
     /// The node of a queue holds something that no queue has put there. It was set aside, and the consumer goes on.
-    BadItem {
+    InvalidItem {
         /// The name of the node.
         node: String,
         /// What is wrong with it.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The session ended while an item was being taken out of a queue: this process may be the one that has it, or the item is in the queue
     /// still. Whoever must not lose an item works on it; it may be done twice then.
-    TakenInDoubt {
+    TakeOutcomeUnknown {
         /// The item.
         data: Bytes,
     },
@@ -201,24 +201,24 @@ impl Error {
         Self {
             path,
             kind,
-            why: None,
-            next: None,
+            loss_detail: None,
+            hint: None,
         }
     }
 
     /// Says this instead of "acquire it again" where something was held that nobody acquires.
-    pub(crate) fn and_next(mut self, next: &'static str) -> Self {
-        self.next = Some(next);
+    pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
+        self.hint = Some(hint);
         self
     }
 
     /// With the reason that this client knows, where the cause is the end or the silence of this session.
-    pub(crate) fn in_session(mut self, client: &Client, session: SessionId) -> Self {
+    pub(crate) fn with_loss_detail(mut self, client: &Client, session: SessionId) -> Self {
         if matches!(
             self.kind,
-            ErrorKind::Lost(Loss::SessionEnded) | ErrorKind::Unsafe
+            ErrorKind::Lost(LossReason::SessionEnded) | ErrorKind::MayHaveExpired
         ) {
-            self.why = client.loss_reason(session);
+            self.loss_detail = client.loss_reason(session);
         }
         self
     }
@@ -253,9 +253,9 @@ impl Error {
     }
 
     /// Whether it is not known if something is held still: [`Suspended`](ErrorKind::Suspended) or
-    /// [`Unsafe`](ErrorKind::Unsafe).
+    /// [`MayHaveExpired`](ErrorKind::MayHaveExpired).
     pub fn is_in_doubt(&self) -> bool {
-        matches!(self.kind, ErrorKind::Suspended | ErrorKind::Unsafe)
+        matches!(self.kind, ErrorKind::Suspended | ErrorKind::MayHaveExpired)
     }
 
     /// Whether the client was closed.
@@ -263,40 +263,40 @@ impl Error {
         matches!(self.kind, ErrorKind::Closed)
     }
 
-    pub(crate) fn lost(path: impl AsRef<str>, loss: Loss) -> Self {
+    pub(crate) fn lost(path: impl AsRef<str>, loss: LossReason) -> Self {
         Self::new(path.as_ref(), ErrorKind::Lost(loss))
     }
 
-    pub(crate) fn stopped(path: impl AsRef<str>, stop: Stop) -> Self {
+    pub(crate) fn from_stop(path: impl AsRef<str>, stop: StopReason) -> Self {
         let kind = match stop {
-            Stop::Suspended => ErrorKind::Suspended,
-            Stop::Unsafe => ErrorKind::Unsafe,
-            Stop::Lost(loss) => ErrorKind::Lost(loss),
+            StopReason::Suspended => ErrorKind::Suspended,
+            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
+            StopReason::Lost(loss) => ErrorKind::Lost(loss),
         };
         Self::new(path.as_ref(), kind)
     }
 
-    pub(crate) fn setback(path: impl AsRef<str>, setback: Setback) -> Self {
-        let kind = match setback {
-            Setback::SessionEnded => ErrorKind::Lost(Loss::SessionEnded),
-            Setback::NodeGone => ErrorKind::Lost(Loss::NodeDeleted),
-            Setback::Closed => ErrorKind::Closed,
-            Setback::OtherRecipe(node) => ErrorKind::OtherRecipe { node },
-            Setback::Failed(error) => ErrorKind::Request(error),
+    pub(crate) fn from_attempt(path: impl AsRef<str>, from_attempt: AttemptError) -> Self {
+        let kind = match from_attempt {
+            AttemptError::SessionEnded => ErrorKind::Lost(LossReason::SessionEnded),
+            AttemptError::NodeGone => ErrorKind::Lost(LossReason::NodeDeleted),
+            AttemptError::Closed => ErrorKind::Closed,
+            AttemptError::RecipeConflict(node) => ErrorKind::RecipeConflict { node },
+            AttemptError::Request(error) => ErrorKind::Request(error),
         };
         Self::new(path.as_ref(), kind)
     }
 
     /// Of a write that may have been done: also where the client was closed, its error says so.
-    pub(crate) fn of_write(path: impl AsRef<str>, error: zk_client::Error) -> Self {
+    pub(crate) fn from_write(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         match error.outcome() {
             Outcome::Unknown => Self::new(path.as_ref(), ErrorKind::Request(error)),
-            _ => Self::failed(path, error),
+            _ => Self::from_client(path, error),
         }
     }
 
     /// Of a request on which nothing hangs.
-    pub(crate) fn failed(path: impl AsRef<str>, error: zk_client::Error) -> Self {
+    pub(crate) fn from_client(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         let kind = match error.kind() {
             zk_client::ErrorKind::Closed => ErrorKind::Closed,
             _ => ErrorKind::Request(error),
@@ -308,23 +308,29 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
-        let why = self.why.as_ref().map(|why| format!(" ({why})"));
-        let why = why.unwrap_or_default();
+        let loss_detail = self
+            .loss_detail
+            .as_ref()
+            .map(|loss_detail| format!(" ({loss_detail})"));
+        let loss_detail = loss_detail.unwrap_or_default();
         match &self.kind {
             ErrorKind::Lost(loss) => {
-                let again = match loss {
-                    Loss::ClientClosed => "to go on, acquire it again with another client",
+                let default_hint = match loss {
+                    LossReason::ClientClosed => "to go on, acquire it again with another client",
                     _ => "to go on, acquire it again",
                 };
-                let next = self.next.unwrap_or(again);
-                write!(f, "what was held at {path} is lost: {loss}{why}; {next}")
-            }
-            ErrorKind::Unsafe => {
-                let again = "wait until that is settled, or acquire it again";
-                let next = self.next.unwrap_or(again);
+                let hint = self.hint.unwrap_or(default_hint);
                 write!(
                     f,
-                    "{path} may be lost: no quorum confirmed the session before its safety deadline{why}; {next}"
+                    "what was held at {path} is lost: {loss}{loss_detail}; {hint}"
+                )
+            }
+            ErrorKind::MayHaveExpired => {
+                let default_hint = "wait until that is settled, or acquire it again";
+                let hint = self.hint.unwrap_or(default_hint);
+                write!(
+                    f,
+                    "{path} may be lost: no quorum confirmed the session before its safety deadline{loss_detail}; {hint}"
                 )
             }
             ErrorKind::Suspended => write!(
@@ -333,7 +339,7 @@ impl fmt::Display for Error {
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use another one"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
-            ErrorKind::NotACount { bytes, needed } => write!(
+            ErrorKind::InvalidCounter { bytes, needed } => write!(
                 f,
                 "{path}: the node holds {bytes} bytes, and a number here has {needed}; set() it, or choose another path"
             ),
@@ -345,25 +351,28 @@ impl fmt::Display for Error {
                 f,
                 "{path}: the node's version is -1, which servers take for any; set() it once, and read it again"
             ),
-            ErrorKind::BadValue(why) => write!(
+            ErrorKind::Deserialize(reason) => write!(
                 f,
-                "{path}: what is written there cannot be read as a value of this program: {why}"
+                "{path}: what is written there cannot be read as a value of this program: {reason}"
             ),
-            ErrorKind::Unwritable(why) => write!(
+            ErrorKind::Serialize(reason) => write!(
                 f,
-                "{path}: the value cannot be written, and nothing was changed: {why}"
+                "{path}: the value cannot be written, and nothing was changed: {reason}"
             ),
-            ErrorKind::BadLeases { asked, leases } => write!(
+            ErrorKind::InvalidLeaseCount {
+                requested,
+                max_leases,
+            } => write!(
                 f,
-                "{path}: {asked} leases were asked for, and there are {leases}; ask for 1 to {leases}"
+                "{path}: {requested} leases were asked for, and there are {max_leases}; ask for 1 to {max_leases}"
             ),
-            ErrorKind::BadMembers(why) => write!(f, "{path}: {why}"),
-            ErrorKind::Broken { generation } => write!(
+            ErrorKind::InvalidArgument(reason) => write!(f, "{path}: {reason}"),
+            ErrorKind::BarrierBroken { generation } => write!(
                 f,
                 "{path}: generation {generation} is broken, because a member was lost before all had arrived; do its step again, and \
                  wait for the next one"
             ),
-            ErrorKind::OtherTerms {
+            ErrorKind::BarrierConfigMismatch {
                 members,
                 break_on_loss,
             } => {
@@ -378,28 +387,28 @@ impl fmt::Display for Error {
                 f,
                 "{path}: there is a transaction with this id, which is not finished; resume() it, or take another id"
             ),
-            ErrorKind::NoTransaction => write!(
+            ErrorKind::TransactionNotFound => write!(
                 f,
                 "{path}: the transaction is not there any more: it was finished, or somebody has deleted its node"
             ),
-            ErrorKind::VotedOtherwise => write!(
+            ErrorKind::ConflictingVote => write!(
                 f,
                 "{path}: another process has said yes for this participant before, and that counts; let one process at a time take part"
             ),
-            ErrorKind::NotCoordinating => write!(
+            ErrorKind::NotCoordinator => write!(
                 f,
                 "{path}: another process coordinates transactions here by now, and nothing was begun; let one at a time do so, with a new \
                  TransactionCoordinator"
             ),
-            ErrorKind::NotATransaction => write!(
+            ErrorKind::InvalidTransaction => write!(
                 f,
                 "{path}: the node holds no transaction that this version can read; use the version that has written it, or another path"
             ),
-            ErrorKind::HeldForReading => write!(
+            ErrorKind::UpgradeWouldDeadlock => write!(
                 f,
                 "{path}: the owner holds this lock for reading, and would wait for itself; release that first"
             ),
-            ErrorKind::InTheWay { ephemeral } => {
+            ErrorKind::NodeKindConflict { ephemeral } => {
                 let kind = if *ephemeral {
                     "an ephemeral"
                 } else {
@@ -410,8 +419,8 @@ impl fmt::Display for Error {
                     "{path}: {kind} node of somebody else is in the way; delete it, or choose another path"
                 )
             }
-            ErrorKind::OtherRecipe { node } => {
-                let kind = QueueKind::of_node(node);
+            ErrorKind::RecipeConflict { node } => {
+                let kind = RecipeKind::from_conflicting_node(node);
                 let other =
                     kind.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
                 write!(
@@ -419,18 +428,18 @@ impl fmt::Display for Error {
                     "{path}: not granted, because the path is used by {other}, {node}, which this recipe does not exclude; give each of the \
                      two a path of its own"
                 )?;
-                if kind == Some(QueueKind::KazooLock) {
+                if kind == Some(RecipeKind::KazooLock) {
                     f.write_str(
                         ", or build an InterProcessMutex with lock_name(\"__lock__\") and respect(\"__rlock__\"), which waits for kazoo's",
                     )?;
                 }
                 Ok(())
             }
-            ErrorKind::NotLeading => write!(
+            ErrorKind::NotLeader => write!(
                 f,
                 "{path}: the leadership can only be handed over by who has it, and this is not the leader; ask the leader's process"
             ),
-            ErrorKind::NoParticipant { id } => write!(
+            ErrorKind::ParticipantNotFound { id } => write!(
                 f,
                 "{path}: nobody who waits to lead has the id {id:?}; see participants()"
             ),
@@ -447,7 +456,7 @@ impl fmt::Display for Error {
                 f,
                 "{path}: a leader latch cannot be asked to let go; close it, or delete this node to end its term"
             ),
-            ErrorKind::NotTheWriter => write!(
+            ErrorKind::WriteLockNotHeld => write!(
                 f,
                 "{path}: the guard is not one of this lock's write_lock()"
             ),
@@ -460,11 +469,11 @@ impl fmt::Display for Error {
                 f,
                 "{path}: {items} items are too many to be put at once; there may be {limit} in the queue"
             ),
-            ErrorKind::BadItem { node, why } => write!(
+            ErrorKind::InvalidItem { node, reason } => write!(
                 f,
-                "{path}: {node} is no item of a queue: {why}; it was set aside, where its bytes can be looked at"
+                "{path}: {node} is no item of a queue: {reason}; it was set aside, where its bytes can be looked at"
             ),
-            ErrorKind::TakenInDoubt { data } => write!(
+            ErrorKind::TakeOutcomeUnknown { data } => write!(
                 f,
                 "{path}: the session ended while this item of {} bytes was being taken, and nobody else may have it; work on it, or look \
                  whether it is in the queue still",
@@ -492,15 +501,15 @@ mod tests {
     }
 
     #[test]
-    fn texts_say_what_is_known_and_what_to_do_next() {
+    fn display_includes_cause_and_hint() {
         let lost = "what was held at /locks/a is lost";
         for (kind, expected) in [
             (
-                ErrorKind::Lost(Loss::SessionEnded),
+                ErrorKind::Lost(LossReason::SessionEnded),
                 format!("{lost}: the session ended; to go on, acquire it again"),
             ),
             (
-                ErrorKind::Lost(Loss::ClientClosed),
+                ErrorKind::Lost(LossReason::ClientClosed),
                 format!(
                     "{lost}: the client was closed; to go on, acquire it again with another client"
                 ),
@@ -510,7 +519,7 @@ mod tests {
                 "what is held at /locks/a is in doubt: the connection is lost; wait until that is settled".to_owned(),
             ),
             (
-                ErrorKind::Unsafe,
+                ErrorKind::MayHaveExpired,
                 "/locks/a may be lost: no quorum confirmed the session before its safety deadline; \
                  wait until that is settled, or acquire it again"
                     .to_owned(),
@@ -524,7 +533,7 @@ mod tests {
                 "path \"locks\" does not start with '/' (byte 0)".to_owned(),
             ),
             (
-                ErrorKind::NoParticipant { id: "web-5".to_owned() },
+                ErrorKind::ParticipantNotFound { id: "web-5".to_owned() },
                 "/locks/a: nobody who waits to lead has the id \"web-5\"; see participants()".to_owned(),
             ),
             (
@@ -534,7 +543,8 @@ mod tests {
         ] {
             assert_eq!(text(kind), expected);
         }
-        let item = Error::lost("/jobs/queue-1", Loss::NodeDeleted).and_next("it comes again");
+        let item =
+            Error::lost("/jobs/queue-1", LossReason::NodeDeleted).with_hint("it comes again");
         assert_eq!(
             item.to_string(),
             "what was held at /jobs/queue-1 is lost: its node was deleted; it comes again"
@@ -542,23 +552,26 @@ mod tests {
     }
 
     #[test]
-    fn predicates_are_about_what_people_ask() {
+    fn predicates_match_error_kind() {
         for (kind, expected) in [
-            (ErrorKind::Lost(Loss::NodeDeleted), [true, false, false]),
+            (
+                ErrorKind::Lost(LossReason::NodeDeleted),
+                [true, false, false],
+            ),
             (ErrorKind::Suspended, [false, true, false]),
-            (ErrorKind::Unsafe, [false, true, false]),
+            (ErrorKind::MayHaveExpired, [false, true, false]),
             (ErrorKind::Closed, [false, false, true]),
             (ErrorKind::BadName(String::new()), [false; 3]),
         ] {
             let error = Error::new("/a", kind);
-            let told = [error.is_lost(), error.is_in_doubt(), error.is_closed()];
-            assert_eq!(told, expected, "{error}");
+            let actual = [error.is_lost(), error.is_in_doubt(), error.is_closed()];
+            assert_eq!(actual, expected, "{error}");
         }
     }
 
     #[test]
-    fn errors_go_anywhere() {
-        fn goes_anywhere<T: Clone + Send + Sync + 'static>() {}
-        goes_anywhere::<Error>();
+    fn error_is_clone_send_sync_and_static() {
+        fn assert_bounds<T: Clone + Send + Sync + 'static>() {}
+        assert_bounds::<Error>();
     }
 }

@@ -12,13 +12,13 @@ use zk_client::{Client, Multi};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
+use crate::kit::attempt_error::AttemptError;
 use crate::kit::hold::{Hold, HoldWatcher};
-use crate::kit::hold_state::{HoldState, Loss};
+use crate::kit::hold_set::HoldSet;
+use crate::kit::hold_state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
-use crate::kit::run::Watched;
-use crate::kit::series::{Series, stream};
-use crate::kit::setback::Setback;
 use crate::kit::stop::StopWhen;
+use crate::kit::stream::{Unfold, stream};
 use crate::revocation::Revocations;
 
 /// A number that grows with every grant. From [`Guard::fencing_token`].
@@ -97,7 +97,7 @@ impl fmt::Display for FencingToken {
 ///
 /// A session can end while your code runs, and then another process holds. What tells you:
 ///
-/// * [`state`](Self::state): `Held`, `Suspended` (the connection is lost: in doubt) or `Lost` (over, for good);
+/// * [`state`](Self::state): `GuardInner`, `Suspended` (the connection is lost: in doubt) or `Lost` (over, for good);
 /// * [`run`](Self::run), which ends your work before another can hold;
 /// * [`safe_for`](Self::safe_for), which work that blocks its thread asks before each step;
 /// * [`lost`](Self::lost), a future that resolves when the loss is certain: later, when others may have been at work;
@@ -108,24 +108,24 @@ impl fmt::Display for FencingToken {
 ///
 /// # Panics
 ///
-/// Whatever asks a server ([`release`](Self::release), [`verify`](Self::verify), [`settled`](Self::settled)) pauses after a lost
+/// Whatever asks a server ([`release`](Self::release), [`verify`](Self::verify), [`wait_resolved`](Self::wait_resolved)) pauses after a lost
 /// connection before it asks again: outside of a tokio runtime with a timer that panics. To drop a guard needs none.
 #[derive(Debug)]
 #[must_use = "a guard that is dropped lets go"]
 #[doc(alias = "MutexGuard")]
 #[doc(alias = "Lease")]
 pub struct Guard {
-    held: Arc<Held>,
+    inner: Arc<GuardInner>,
 }
 
 /// What the guards of one acquisition share. Dropping it lets go.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct GuardInner {
     holds: Vec<Hold>,
     watcher: GuardWatcher,
 }
 
-impl Held {
+impl GuardInner {
     fn new(path: &str, holds: Vec<Hold>) -> Self {
         let watchers = holds.iter().map(|hold| hold.watcher().clone());
         let last = holds.last().expect("a guard holds at least one node");
@@ -134,7 +134,7 @@ impl Held {
             .map(|hold| (hold.path().to_owned(), ANY_VERSION));
         let watcher = GuardWatcher {
             path: path.into(),
-            watched: Watched::new(watchers),
+            hold_set: HoldSet::new(watchers),
             fence: Fence::new(last.watcher(), checks.collect()),
         };
         Self { holds, watcher }
@@ -146,24 +146,24 @@ impl Held {
 }
 
 impl Guard {
-    pub(crate) fn new(held: Arc<Held>) -> Self {
-        Self { held }
+    pub(crate) fn new(inner: Arc<GuardInner>) -> Self {
+        Self { inner }
     }
 
     /// `path` is the recipe's; there must be at least one hold.
-    pub(crate) fn of(path: impl AsRef<str>, holds: Vec<Hold>) -> Self {
-        Self::new(Arc::new(Held::new(path.as_ref(), holds)))
+    pub(crate) fn from_holds(path: impl AsRef<str>, holds: Vec<Hold>) -> Self {
+        Self::new(Arc::new(GuardInner::new(path.as_ref(), holds)))
     }
 
     /// Both as one, under a new path. They must have been acquired just now: nobody shares them.
-    pub(crate) fn and(self, next: Self, path: &str) -> Self {
-        let holds = [self, next].map(|guard| Arc::into_inner(guard.held));
-        let holds = holds.into_iter().flatten().flat_map(|held| held.holds);
-        Self::of(path, holds.collect())
+    pub(crate) fn merge(self, next: Self, path: &str) -> Self {
+        let holds = [self, next].map(|guard| Arc::into_inner(guard.inner));
+        let holds = holds.into_iter().flatten().flat_map(|inner| inner.holds);
+        Self::from_holds(path, holds.collect())
     }
 
     pub(crate) fn holds(&self) -> &[Hold] {
-        &self.held.holds
+        &self.inner.holds
     }
 
     /// Ends the work under all guards of this acquisition, because somebody else is to have it next. The last guard lets go, as always.
@@ -171,12 +171,12 @@ impl Guard {
         self.holds().iter().for_each(Hold::hand_over);
     }
 
-    pub(crate) fn held_weakly(&self) -> Weak<Held> {
-        Arc::downgrade(&self.held)
+    pub(crate) fn weak_inner(&self) -> Weak<GuardInner> {
+        Arc::downgrade(&self.inner)
     }
 
-    fn watched(&self) -> &Watched {
-        &self.held.watcher.watched
+    fn hold_set(&self) -> &HoldSet {
+        &self.inner.watcher.hold_set
     }
 
     /// Another guard of the same acquisition, without a request: it is let go when the last one is.
@@ -184,28 +184,28 @@ impl Guard {
     /// What was lost gives guards that are lost.
     pub fn reenter(&self) -> Self {
         Self {
-            held: Arc::clone(&self.held),
+            inner: Arc::clone(&self.inner),
         }
     }
 
     /// What is known of this, without a part in it: for tasks that do not own the guard. Clones are cheap.
     pub fn watcher(&self) -> GuardWatcher {
-        self.held.watcher.clone()
+        self.inner.watcher.clone()
     }
 
     /// The holder's node; of several the last that was made.
     pub fn path(&self) -> ZPath<'_> {
-        self.held.watcher.node().path.as_path()
+        self.inner.watcher.last_hold().path.as_path()
     }
 
     /// The session that holds.
     pub fn session_id(&self) -> SessionId {
-        self.held.watcher.session_id()
+        self.inner.watcher.session_id()
     }
 
     /// A number greater than that of every earlier holder, where there is one at a time.
     pub fn fencing_token(&self) -> FencingToken {
-        self.held.watcher.fencing_token()
+        self.inner.watcher.fencing_token()
     }
 
     /// The token of each node that this guard holds, in the order in which they were acquired. For the guard of an
@@ -218,10 +218,10 @@ impl Guard {
 
     /// Whether this is held, as far as this client knows at this moment.
     pub fn state(&self) -> HoldState {
-        self.held.state()
+        self.inner.state()
     }
 
-    /// Whether the state is `Held`: neither in doubt nor lost.
+    /// Whether the state is `GuardInner`: neither in doubt nor lost.
     #[doc(alias = "isAcquiredInThisProcess")]
     #[doc(alias = "isOwnedByCurrentThread")]
     pub fn is_held(&self) -> bool {
@@ -264,12 +264,12 @@ impl Guard {
     ///
     /// The session of this guard counts, not a later one of the same client. The limits are those of [`run`](Self::run).
     pub fn safe_for(&self) -> Duration {
-        self.held.watcher.safe_for()
+        self.inner.watcher.safe_for()
     }
 
     /// Follows the state, for a `select!` on more than the loss: a stream that yields the present one first.
-    pub fn state_changes(&self) -> HoldChanges {
-        self.held.watcher.state_changes()
+    pub fn state_changes(&self) -> HoldStateChanges {
+        self.inner.watcher.state_changes()
     }
 
     /// Fails unless this is held, without a request.
@@ -277,8 +277,8 @@ impl Guard {
     /// # Errors
     ///
     /// [`Lost`](ErrorKind::Lost), or [`Suspended`](ErrorKind::Suspended) while in doubt.
-    pub fn ensure(&self) -> Result<(), Error> {
-        self.judge(self.state())
+    pub fn check_held(&self) -> Result<(), Error> {
+        self.state_to_result(self.state())
     }
 
     /// Waits until there is no doubt: this is held, or lost. For ever, if somebody changes the node's access list so that
@@ -291,19 +291,19 @@ impl Guard {
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn settled(&self) -> Result<(), Error> {
-        let clear = || {
-            self.watched()
-                .until_state(|state| (state != HoldState::Suspended).then_some(state))
+    pub async fn wait_resolved(&self) -> Result<(), Error> {
+        let resolved = || {
+            self.hold_set()
+                .wait_for_state(|state| (state != HoldState::Suspended).then_some(state))
         };
         loop {
             tokio::select! {
                 biased;
-                state = clear() => return self.judge(state),
+                state = resolved() => return self.state_to_result(state),
                 // A doubt that is mere silence changes no state, and ends with an answer, for which somebody must ask.
-                asked = self.look() => if let Err(error) = asked {
+                verified = self.verify_all() => if let Err(error) = verified {
                     tracing::debug!(%error, "nothing more can be asked");
-                    return self.judge(clear().await);
+                    return self.state_to_result(resolved().await);
                 }
             }
         }
@@ -320,32 +320,35 @@ impl Guard {
     ///
     /// Safe.
     pub async fn verify(&self) -> Result<(), Error> {
-        let state = self.look().await?;
-        self.judge(state)
+        let state = self.verify_all().await?;
+        self.state_to_result(state)
     }
 
-    async fn look(&self) -> Result<HoldState, Error> {
+    async fn verify_all(&self) -> Result<HoldState, Error> {
         let mut state = HoldState::Held;
-        for hold in &self.held.holds {
-            let seen = hold.verify().await;
-            state = state.and(seen.map_err(|error| Error::failed(self.recipe(), error))?);
+        for hold in &self.inner.holds {
+            let result = hold.verify().await;
+            state =
+                state.worst(result.map_err(|error| Error::from_client(self.recipe_path(), error))?);
         }
         Ok(state)
     }
 
     /// The recipe's path.
-    fn recipe(&self) -> &str {
-        &self.held.watcher.path
+    fn recipe_path(&self) -> &str {
+        &self.inner.watcher.path
     }
 
-    fn judge(&self, state: HoldState) -> Result<(), Error> {
-        let path = self.recipe();
+    fn state_to_result(&self, state: HoldState) -> Result<(), Error> {
+        let path = self.recipe_path();
         match state {
             HoldState::Held => Ok(()),
             HoldState::Suspended => Err(Error::new(path, ErrorKind::Suspended)),
-            HoldState::Lost(loss) => Err(self.held.watcher.explain(Error::lost(path, loss))),
+            HoldState::Lost(loss) => {
+                Err(self.inner.watcher.add_loss_detail(Error::lost(path, loss)))
+            }
             // A guard exists, so nobody released; the only way here is a release that was refused by the server.
-            HoldState::Released => Err(Error::lost(path, Loss::NodeDeleted)),
+            HoldState::Released => Err(Error::lost(path, LossReason::NodeDeleted)),
         }
     }
 
@@ -355,12 +358,12 @@ impl Guard {
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn lost(&self) -> Loss {
+    pub async fn lost(&self) -> LossReason {
         let loss = |state| match state {
             HoldState::Lost(loss) => Some(loss),
             _ => None,
         };
-        self.watched().until_state(loss).await
+        self.hold_set().wait_for_state(loss).await
     }
 
     /// Runs `work` for as long as nobody else can hold this; then drops it, at the await point where it is, and says why. A request
@@ -410,8 +413,8 @@ impl Guard {
     ///
     /// Whatever the work had begun elsewhere may have happened.
     ///
-    /// * [`Unsafe`](ErrorKind::Unsafe): somebody else may hold from now on; whether that is so is not known yet.
-    ///   [`settled`](Self::settled) waits until it is, and then the work can be taken up again under this guard. Or drop the guard
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired): somebody else may hold from now on; whether that is so is not known yet.
+    ///   [`wait_resolved`](Self::wait_resolved) waits until it is, and then the work can be taken up again under this guard. Or drop the guard
     ///   and acquire again.
     /// * [`Lost`](ErrorKind::Lost): this is not held any more. Acquire it again.
     ///
@@ -458,7 +461,7 @@ impl Guard {
         when: StopWhen,
         work: F,
     ) -> Result<F::Output, Error> {
-        self.held.watcher.run_until(when, work.into_future()).await
+        self.inner.watcher.run_until(when, work.into_future()).await
     }
 
     /// A transaction that the server refuses unless the holder's node is still there: for writes to ZooKeeper itself, safe even
@@ -468,20 +471,20 @@ impl Guard {
     /// It is sent only in the holder's session. After that session has ended, it fails with
     /// [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
     pub fn fenced_multi(&self) -> Multi<'_> {
-        self.held.watcher.fenced_multi()
+        self.inner.watcher.fenced_multi()
     }
 
     /// Requests by others to let go; see [`Revoker`](crate::Revoker). Each call gives a stream of its own, which starts with
     /// the request that stands, if one does.
     #[doc(alias = "makeRevocable")]
     pub fn revocations(&self) -> Revocations {
-        let node = self.held.watcher.node();
-        Revocations::new(node.data.clone(), node.state.clone())
+        let hold = self.inner.watcher.last_hold();
+        Revocations::new(hold.data.clone(), hold.state.clone())
     }
 
     /// The client whose session holds.
     pub fn client(&self) -> &Client {
-        &self.held.watcher.node().client
+        &self.inner.watcher.last_hold().client
     }
 
     /// Lets go and waits until that is certain: the holder's node is deleted, however many connections it takes. It ends with the
@@ -502,23 +505,25 @@ impl Guard {
     /// Safe: the background worker goes on.
     pub async fn release(self) -> Result<(), Error> {
         // Of several that are released at the same time exactly one is the last.
-        let Some(held) = Arc::into_inner(self.held) else {
+        let Some(inner) = Arc::into_inner(self.inner) else {
             return Ok(());
         };
-        let path = &held.watcher.path;
+        let path = &inner.watcher.path;
         let mut released = Ok(());
-        for hold in held.holds.iter().rev() {
-            let one = match hold.watcher().state() {
+        for hold in inner.holds.iter().rev() {
+            let result = match hold.watcher().state() {
                 // Until this moment the node kept the next leader waiting for the end of the work.
-                HoldState::Lost(loss) if loss != Loss::HandedOver => Err(Error::lost(path, loss)),
-                _ => hold.release().await.map_err(|setback| match setback {
-                    Setback::Closed => Error::lost(path, Loss::ClientClosed),
-                    setback => Error::setback(path, setback),
+                HoldState::Lost(loss) if loss != LossReason::HandedOver => {
+                    Err(Error::lost(path, loss))
+                }
+                _ => hold.release().await.map_err(|error| match error {
+                    AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+                    error => Error::from_attempt(path, error),
                 }),
             };
-            released = released.and(one);
+            released = released.and(result);
         }
-        released.map_err(|error| held.watcher.explain(error))
+        released.map_err(|error| inner.watcher.add_loss_detail(error))
     }
 }
 
@@ -550,7 +555,7 @@ impl Guard {
 pub struct GuardWatcher {
     /// The recipe's, or several.
     path: Arc<str>,
-    watched: Watched,
+    hold_set: HoldSet,
     fence: Arc<Fence>,
 }
 
@@ -573,29 +578,29 @@ impl Fence {
 impl GuardWatcher {
     /// Watches a node that has no [`Guard`]. A fenced multi checks the nodes and versions in
     /// `checks`.
-    pub(crate) fn of(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
+    pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
         Self {
             path: hold.path.as_str().into(),
             fence: Fence::new(&hold, checks),
-            watched: Watched::new(std::iter::once(hold)),
+            hold_set: HoldSet::new(std::iter::once(hold)),
         }
     }
 
     /// The last that was acquired: its transaction is the newest.
-    fn node(&self) -> &HoldWatcher {
-        let holds = self.watched.holds();
+    fn last_hold(&self) -> &HoldWatcher {
+        let holds = self.hold_set.holds();
         holds.last().expect("a guard holds at least one node")
     }
 
     /// With what the client says of the session, where that is why this is lost.
-    fn explain(&self, error: Error) -> Error {
-        let node = self.node();
-        error.in_session(&node.client, node.session)
+    fn add_loss_detail(&self, error: Error) -> Error {
+        let hold = self.last_hold();
+        error.with_loss_detail(&hold.client, hold.session)
     }
 
     /// As [`Guard::state`]; `Released` once the last guard is gone.
     pub fn state(&self) -> HoldState {
-        self.watched.state()
+        self.hold_set.state()
     }
 
     /// As [`Guard::is_held`].
@@ -605,14 +610,14 @@ impl GuardWatcher {
 
     /// As [`Guard::safe_for`]; zero once the last guard is gone.
     pub fn safe_for(&self) -> Duration {
-        self.watched.safe_for()
+        self.hold_set.safe_for()
     }
 
     /// As [`Guard::state_changes`].
-    pub fn state_changes(&self) -> HoldChanges {
-        let source = (self.watched.clone(), None);
-        HoldChanges {
-            items: Series::new(source, |source| Box::pin(next_state(source))),
+    pub fn state_changes(&self) -> HoldStateChanges {
+        let source = (self.hold_set.clone(), None);
+        HoldStateChanges {
+            items: Unfold::new(source, |source| Box::pin(next_state(source))),
         }
     }
 
@@ -622,8 +627,8 @@ impl GuardWatcher {
     }
 
     async fn run_until<F: Future>(&self, when: StopWhen, work: F) -> Result<F::Output, Error> {
-        let done = self.watched.run(when, work).await;
-        done.map_err(|stop| self.explain(Error::stopped(&self.path, stop)))
+        let result = self.hold_set.run(when, work).await;
+        result.map_err(|stop| self.add_loss_detail(Error::from_stop(&self.path, stop)))
     }
 
     /// Waits until the state is another one than `from`, and returns it.
@@ -632,7 +637,7 @@ impl GuardWatcher {
     ///
     /// Safe.
     pub(crate) async fn changed(&self, from: HoldState) -> HoldState {
-        self.watched.next_state(Some(from)).await
+        self.hold_set.next_state(Some(from)).await
     }
 
     /// Waits for the end: [`Released`](HoldState::Released) or [`Lost`](HoldState::Lost).
@@ -641,23 +646,23 @@ impl GuardWatcher {
     ///
     /// Safe.
     pub async fn ended(&self) -> HoldState {
-        let end = |state: HoldState| state.is_final().then_some(state);
-        self.watched.until_state(end).await
+        let final_state = |state: HoldState| state.is_final().then_some(state);
+        self.hold_set.wait_for_state(final_state).await
     }
 
     /// As [`Guard::path`].
     pub fn path(&self) -> ZPath<'_> {
-        self.node().path.as_path()
+        self.last_hold().path.as_path()
     }
 
     /// As [`Guard::session_id`].
     pub fn session_id(&self) -> SessionId {
-        self.node().session
+        self.last_hold().session
     }
 
     /// As [`Guard::fencing_token`].
     pub fn fencing_token(&self) -> FencingToken {
-        FencingToken::new(self.node().token)
+        FencingToken::new(self.last_hold().token)
     }
 
     /// As [`Guard::fenced_multi`].
@@ -674,17 +679,17 @@ impl GuardWatcher {
 /// stream is over. From [`Guard::state_changes`]. States that are over before the next one is asked for are left out.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
-pub struct HoldChanges {
-    items: Series<(Watched, Option<HoldState>), HoldState>,
+pub struct HoldStateChanges {
+    items: Unfold<(HoldSet, Option<HoldState>), HoldState>,
 }
 
 stream! {
     /// The next state; `None` after the last.
-    HoldChanges, HoldState
+    HoldStateChanges, HoldState
 }
 
-impl HoldChanges {
-    /// Waits for a state that is `wanted`, and returns it: the present one, if it is and was not yielded yet. `None` if the hold
+impl HoldStateChanges {
+    /// Waits for a state that is `predicate`, and returns it: the present one, if it is and was not yielded yet. `None` if the hold
     /// ends first.
     ///
     /// # Cancellation
@@ -692,11 +697,11 @@ impl HoldChanges {
     /// States that were passed over stay so.
     pub async fn wait_for(
         &mut self,
-        mut wanted: impl FnMut(&HoldState) -> bool,
+        mut predicate: impl FnMut(&HoldState) -> bool,
     ) -> Option<HoldState> {
         loop {
             let state = self.next().await?;
-            if wanted(&state) {
+            if predicate(&state) {
                 return Some(state);
             }
         }
@@ -704,11 +709,11 @@ impl HoldChanges {
 }
 
 async fn next_state(
-    (watched, last): (Watched, Option<HoldState>),
-) -> Option<(HoldState, (Watched, Option<HoldState>))> {
+    (hold_set, last): (HoldSet, Option<HoldState>),
+) -> Option<(HoldState, (HoldSet, Option<HoldState>))> {
     if last.is_some_and(HoldState::is_final) {
         return None;
     }
-    let state = watched.next_state(last).await;
-    Some((state, (watched, Some(state))))
+    let state = hold_set.next_state(last).await;
+    Some((state, (hold_set, Some(state))))
 }

@@ -28,7 +28,7 @@
 //! | one process at a time at some work, in the order in which they asked | [`InterProcessMutex::acquire`] |
 //! | the same, for a limited time or without waiting | [`acquire_timeout`](InterProcessMutex::acquire_timeout), [`try_acquire`](InterProcessMutex::try_acquire) |
 //! | code under the lock that acquires the same lock again | [`Guard::reenter`]; [`acquire_as`](InterProcessMutex::acquire_as) with an [`Owner`] where the guard cannot be passed on |
-//! | to see who holds the lock, and who waits for whom | [`participants`](InterProcessMutex::participants); [`explain`](InterProcessMutex::explain) prints it; [`Queues`] does without knowing the recipe |
+//! | to see who holds the lock, and who waits for whom | [`participants`](InterProcessMutex::participants); [`explain`](InterProcessMutex::explain) prints it; [`Contenders`] does without knowing the recipe |
 //! | to know your place in the queue before you wait | [`enter`](InterProcessMutex::enter) |
 //! | to ask the holder to release the lock | [`Revoker`]; the holder listens to [`revocations`](Guard::revocations) |
 //! | a resource that refuses the writes of a former holder | [`fencing_token`](Guard::fencing_token); for writes to ZooKeeper itself [`fenced_multi`](Guard::fenced_multi) |
@@ -38,7 +38,7 @@
 //! | a leader among all who take part | [`LeaderLatch`] |
 //! | to run work whenever it is this process's turn to lead | [`LeaderSelector`] |
 //! | to know who leads, without taking part | [`LeaderObserver`] |
-//! | to hand the leadership over to a certain participant | [`LeaderLatch::hand_over`], [`LeaderSelector::hand_over`]; [`LeaderObserver::appoint_next`] |
+//! | to hand the leadership over to a certain participant | [`LeaderLatch::hand_over`], [`LeaderSelector::hand_over`]; [`LeaderObserver::set_successor`] |
 //! | a number or a value that all clients read, set and follow | [`SharedCount`], [`SharedValue`] |
 //! | a number that many clients add to | [`DistributedAtomicLong`], [`DistributedAtomicInteger`]; [`DistributedAtomicValue`] for what is no number |
 //! | a value of a type of one's own, or a whole configuration of them | `Node`, `Configuration`, with the feature `serde` |
@@ -135,6 +135,7 @@
 //! `(cversion + num_children) / 2` of its [`Stat`](zk_client::Stat) is the number of creates so far.
 
 mod barriers;
+mod contenders;
 #[cfg(feature = "discovery")]
 mod discovery;
 mod error;
@@ -144,19 +145,19 @@ mod leader;
 mod locks;
 mod nodes;
 mod participant;
+mod pending_acquire;
 mod queues;
 mod revocation;
 mod transactions;
 #[cfg(feature = "serde")]
 mod typed;
 mod values;
-mod waiting;
-mod work_queues;
 
 pub use barriers::{
     CyclicBarrier, CyclicBarrierBuilder, CyclicMember, DistributedBarrier,
-    DistributedDoubleBarrier, Inside, PassedGeneration,
+    DistributedDoubleBarrier, DoubleBarrierGuard, PassedGeneration,
 };
+pub use contenders::{Contenders, RecipeKind};
 #[cfg(feature = "discovery")]
 pub use discovery::{
     DownInstancePolicy, ProviderStrategy, RandomStrategy, RoundRobinStrategy, ServiceCache,
@@ -165,12 +166,12 @@ pub use discovery::{
     UriSpec,
 };
 pub use error::{Error, ErrorKind};
-pub use guard::{FencingToken, Guard, GuardWatcher, HoldChanges};
-pub use kit::hold_state::{HoldState, Loss};
-pub use kit::mirror::CacheState;
-pub use kit::mirror::node::CachedNode;
-pub use kit::presence::PresenceState;
+pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
+pub use kit::hold_state::{HoldState, LossReason};
+pub use kit::managed_node::NodeState;
 pub use kit::stop::StopWhen;
+pub use kit::tree_cache::CacheState;
+pub use kit::tree_cache::node::CachedNode;
 pub use leader::{
     LeaderChanges, LeaderLatch, LeaderLatchBuilder, LeaderObserver, LeaderSelector,
     LeaderSelectorBuilder, LeaderState, LeaderStateChanges,
@@ -182,11 +183,16 @@ pub use locks::{
 };
 pub use nodes::{
     CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder, Group,
-    GroupChange, GroupChanges, GroupMember, Member, PersistentNode, PersistentNodeBuilder,
-    PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder, PresenceChanges,
+    GroupChange, GroupChanges, GroupMember, Member, NodeStateChanges, PersistentNode,
+    PersistentNodeBuilder, PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder,
 };
 pub use participant::{Explanation, Participant};
-pub use queues::{QueueKind, Queues};
+pub use pending_acquire::PendingAcquire;
+pub use queues::{
+    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
+    DistributedQueue, Put, QueueBuilder, QueueConsumer, QueueSharder, QueueSharderBuilder,
+    QueuedItem, ShardedConsumer, SimpleDistributedQueue,
+};
 pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
 pub use transactions::{
     AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
@@ -198,10 +204,4 @@ pub use values::{
     CachedAtomicInteger, CachedAtomicLong, CountChanges, DistributedAtomicInteger,
     DistributedAtomicLong, DistributedAtomicValue, SharedCount, SharedValue, ValueChanges,
     VersionedCount, VersionedValue,
-};
-pub use waiting::Waiting;
-pub use work_queues::{
-    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, Put, QueueBuilder, QueueConsumer, QueueSharder, QueueSharderBuilder,
-    QueuedItem, ShardedConsumer, SimpleDistributedQueue,
 };

@@ -60,7 +60,7 @@ impl Participant {
     }
 
     /// Whether it holds, or is about to.
-    pub fn holds(&self) -> bool {
+    pub fn is_holder(&self) -> bool {
         self.waits_for.is_none()
     }
 }
@@ -132,7 +132,7 @@ pub struct Explanation {
     /// All who take part, first come first.
     pub participants: Vec<Participant>,
     /// Names of children that take no part: nobody waits for them.
-    pub strangers: Vec<String>,
+    pub foreign_children: Vec<String>,
 }
 
 impl fmt::Display for Explanation {
@@ -145,7 +145,7 @@ impl fmt::Display for Explanation {
         for participant in &self.participants {
             write!(f, "\n  {participant}")?;
         }
-        for name in &self.strangers {
+        for name in &self.foreign_children {
             write!(
                 f,
                 "\n  {name:?} takes no part: its name is that of no participant"
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_age_has_the_units_that_people_use() {
+    fn age_displays_two_largest_units() {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explanation_says_who_holds_and_who_waits_for_whom() {
+    fn explanation_displays_holder_waiters_and_foreign_children() {
         let path = |name: &str| ZPathBuf::new(format!("/locks/a/{name}")).unwrap();
         let stat = |owner| Stat {
             ephemeral_owner: SessionId(owner),
@@ -200,7 +200,7 @@ mod tests {
                 Participant::new(second.clone(), 1, Some(first), Bytes::new(), &stat(0)),
                 Participant::new(third, 2, Some(second), Bytes::new(), &stat(2)),
             ],
-            strangers: vec!["README".to_owned()],
+            foreign_children: vec!["README".to_owned()],
         };
         assert_eq!(
             explanation.to_string(),

@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::hold_state::HoldState;
 use crate::kit::names::LATCH_NAME;
 use crate::kit::sequence;
-use crate::kit::series::{Series, stream};
+use crate::kit::stream::{Unfold, stream};
 
 /// What is written into a holder's node to ask it to let go.
 pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
@@ -63,7 +63,7 @@ impl Revoker {
         }
         match client.set_data(&*path, REVOKE_MESSAGE).send().await {
             Err(error) if error.is_no_node() => Ok(()),
-            Err(error) => Err(Error::failed(&path, error)),
+            Err(error) => Err(Error::from_client(&path, error)),
             Ok(_) => Ok(()),
         }
     }
@@ -76,7 +76,7 @@ impl Revoker {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct Revocations {
-    items: Series<Source, ()>,
+    items: Unfold<Source, ()>,
 }
 
 stream! {
@@ -94,13 +94,13 @@ impl Revocations {
     ) -> Self {
         data.mark_changed();
         Self {
-            items: Series::new((data, states), |source| Box::pin(request(source))),
+            items: Unfold::new((data, states), |source| Box::pin(next_request(source))),
         }
     }
 }
 
 /// Waits for data that was not seen yet and is a request; `None` at the end of the hold.
-async fn request((mut data, mut states): Source) -> Option<((), Source)> {
+async fn next_request((mut data, mut states): Source) -> Option<((), Source)> {
     loop {
         tokio::select! {
             biased;
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_request_is_told_once_and_other_data_is_none() {
+    async fn yields_once_per_revoke_message_and_ignores_other_data() {
         let revoke = || Bytes::from_static(REVOKE_MESSAGE);
         let data = watch::Sender::new((1, revoke()));
         let state = watch::Sender::new(HoldState::Held);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_is_curators() {
+    fn revoke_message_matches_curator() {
         assert_eq!(
             (REVOKE_MESSAGE, REVOKE_MESSAGE.len()),
             (&b"__REVOKE__"[..], 10)

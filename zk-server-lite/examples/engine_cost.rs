@@ -68,10 +68,10 @@ fn settle(engine: &mut Engine) {
     let mut appends = Vec::new();
     engine.take_appends(&mut appends);
     if let Some(last) = appends.last() {
-        engine.committed(last.zxid, Time::default());
+        engine.on_persisted(last.zxid, Time::default());
     }
-    while engine.is_behind() {
-        engine.go_on(Time::default(), 0);
+    while engine.has_pending() {
+        engine.run_pending(Time::default(), 0);
     }
     engine.output(CONN).unwrap().clear();
     engine.take_dirty(&mut Vec::new());

@@ -116,7 +116,7 @@ async fn main() -> Result<(), Failed> {
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.restart(member).await?;
-        ensemble.wait_until_served().await;
+        ensemble.wait_until_serving().await;
     }
     let leader = ensemble.wait_for_leader().await;
     let addr = address(&ensemble, leader)?;
@@ -132,7 +132,7 @@ async fn main() -> Result<(), Failed> {
             let other = (leader + 1) % 3;
             ensemble.wipe(other).await?;
             ensemble.restart(other).await?;
-            ensemble.wait_until_served().await;
+            ensemble.wait_until_serving().await;
         }
         let took = begun.elapsed();
         stop.store(true, Ordering::Relaxed);

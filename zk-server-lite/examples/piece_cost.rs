@@ -75,10 +75,10 @@ impl Clocked {
             self.engine.take_appends(&mut appends);
             if let Some(last) = appends.last() {
                 let zxid = last.zxid;
-                self.call(|engine, now| engine.committed(zxid, now));
+                self.call(|engine, now| engine.on_persisted(zxid, now));
                 appends.clear();
-            } else if self.engine.is_behind() {
-                self.call(|engine, now| engine.go_on(now, 0));
+            } else if self.engine.has_pending() {
+                self.call(|engine, now| engine.run_pending(now, 0));
             } else {
                 break;
             }

@@ -27,16 +27,16 @@ impl Restore for Counter {
     fn reset(&mut self) {
         *self = Self::default();
     }
-    fn session(&mut self, _id: SessionId, _timeout_ms: i32) {}
-    fn acl(&mut self, _id: i64, _acl: Vec<Acl>) {}
-    fn node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
+    fn restore_session(&mut self, _id: SessionId, _timeout_ms: i32) {}
+    fn restore_acl(&mut self, _id: i64, _acl: Vec<Acl>) {}
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
         self.nodes += 1;
         self.bytes +=
             (entry.path.or_empty().len() + entry.data.map_or(0, |data| data.len())) as u64;
         Ok(())
     }
-    fn snapshot_loaded(&mut self, _zxid: Zxid, _digest: Option<(Zxid, u64)>) {}
-    fn txn(
+    fn on_snapshot_loaded(&mut self, _zxid: Zxid, _digest: Option<(Zxid, u64)>) {}
+    fn replay_txn(
         &mut self,
         _header: &TxnHeader,
         txn: &Txn<'_>,
@@ -84,7 +84,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let start = Instant::now();
         let mut writer =
             SnapshotWriter::create(Arc::clone(&disk), dir.snap_dir(), Zxid(0), compression)?;
-        writer.write_maps(&[], &[])?;
+        writer.write_sessions_and_acls(&[], &[])?;
         let mut out = BytesMut::new();
         for at in 0..nodes {
             let path = format!("/bench/node-{at:010}");
@@ -132,7 +132,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Zxid(0),
         Compression::None,
     )?;
-    writer.write_maps(&[], &[])?;
+    writer.write_sessions_and_acls(&[], &[])?;
     writer.write(b"\0\0\0\x01/")?;
     writer.finish(None)?;
     let mut log = TxnLog::open(
@@ -152,7 +152,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             zxid += group;
             let begun = Instant::now();
             log.append(payloads.iter().map(|(zxid, payload)| (*zxid, &payload[..])))?;
-            log.force()?;
+            log.fsync()?;
             times.push(begun.elapsed());
         }
         let total = start.elapsed();

@@ -35,10 +35,10 @@
 //! | what your service has to survive | how |
 //! |---|---|
 //! | its session expires | [`ZkServer::expire_session`] |
-//! | its connection is lost | [`ZkServer::cut_connection`], [`ZkServer::refuse_connections`] |
-//! | a request is carried out, and the answer is lost | [`ZkServer::swallow_next_reply`] |
+//! | its connection is lost | [`ZkServer::drop_connection`], [`ZkServer::refuse_connections`] |
+//! | a request is carried out, and the answer is lost | [`ZkServer::drop_next_reply`] |
 //! | the server is slow | [`ZkServer::delay_replies`] |
-//! | the server is silent, for everybody or for one client | [`ZkServer::freeze`], [`ZkServer::freeze_session`] |
+//! | the server is silent, for everybody or for one client | [`ZkServer::pause`], [`ZkServer::pause_session`] |
 //! | a client is cut off for longer than its session lives | [`ZkServer::network`] |
 //! | the server crashes | [`ZkServer::crash`] |
 //! | the leader of an ensemble is killed | [`ZkEnsemble::kill`] |
@@ -107,15 +107,15 @@ mod summary;
 pub use config::{
     EnsembleConfig, MemberConfig, ServerConfig, SnapshotCompression, Whitelist, zoo_cfg,
 };
-pub use driver::halt::Failure;
+pub use driver::shutdown::Failure;
 pub use ensemble::{ZkEnsemble, ZkEnsembleBuilder};
-pub use faults::{AfterSwallow, Fault, Operation, Requests};
+pub use faults::{AfterDrop, Fault, Operation, RequestFilter};
 pub use secret::Secret;
 pub use server::{
     Connecting, InProcessStream, Network, NetworkStream, StartError, StoppedServer, ZkServer,
     ZkServerBuilder,
 };
-pub use storage::{Damage, RestoreError, StorageError};
+pub use storage::{Corruption, RestoreError, StorageError};
 
 #[doc(no_inline)]
 pub use zk_proto::{SessionId, Zxid};

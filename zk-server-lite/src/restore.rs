@@ -14,27 +14,27 @@ impl Restore for Database {
         Self::reset(self);
     }
 
-    fn session(&mut self, id: SessionId, timeout_ms: i32) {
-        Self::session(self, id, timeout_ms);
+    fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
+        Self::restore_session(self, id, timeout_ms);
     }
 
-    fn acl(&mut self, id: i64, acl: Vec<Acl>) {
-        Self::acl(self, id, &acl);
+    fn restore_acl(&mut self, id: i64, acl: Vec<Acl>) {
+        Self::restore_acl(self, id, &acl);
     }
 
-    fn node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
-        Self::node(self, &entry).map_err(|error| match error {
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
+        Self::restore_node(self, &entry).map_err(|error| match error {
             tree::RestoreError::NoParent { path } => RestoreError::NoParent { path },
             tree::RestoreError::BadPath { path } => RestoreError::BadPath { path },
-            tree::RestoreError::Twice { path } => RestoreError::Duplicate { path },
+            tree::RestoreError::Duplicate { path } => RestoreError::Duplicate { path },
         })
     }
 
-    fn snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
-        Self::snapshot_loaded(self, zxid, digest);
+    fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
+        Self::on_snapshot_loaded(self, zxid, digest);
     }
 
-    fn txn(
+    fn replay_txn(
         &mut self,
         header: &TxnHeader,
         txn: &Txn<'_>,

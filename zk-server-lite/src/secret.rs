@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_matches_only_the_same_bytes() {
+    fn secret_matches_only_identical_bytes() {
         let secret = Secret::from("abc");
         assert!(secret.matches(b"abc"));
         for other in ["", "ab", "abd", "abcd"] {

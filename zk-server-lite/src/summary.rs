@@ -10,8 +10,8 @@ use crate::pipeline::Latency;
 pub(crate) struct Summary(Mutex<Latency>);
 
 impl Summary {
-    pub(crate) fn add(&self, took: Duration) {
-        self.lock().add(took.as_millis() as u64);
+    pub(crate) fn add(&self, elapsed: Duration) {
+        self.lock().add(elapsed.as_millis() as u64);
     }
 
     pub(crate) fn get(&self) -> Latency {

@@ -12,8 +12,8 @@ pub struct Time(u64);
 impl Time {
     /// So long after the start.
     #[must_use]
-    pub fn after(since_start: Duration) -> Self {
-        Self(nanos(since_start))
+    pub fn from_duration(since_start: Duration) -> Self {
+        Self(saturating_nanos(since_start))
     }
 
     /// A time of so many milliseconds since the start.
@@ -38,10 +38,10 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Self;
     fn add(self, duration: Duration) -> Self {
-        Self(self.0.saturating_add(nanos(duration)))
+        Self(self.0.saturating_add(saturating_nanos(duration)))
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
+fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use testkit::raw::{self, RawConnection, Received, create, four_letter};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_proto::jute::Reader;
 use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, PathRequest, PathWatchRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
@@ -113,7 +113,7 @@ fn fs_m9_500_silent_slow_and_half_open_connections_cost_their_limits_only() {
     });
     assert_eq!(descriptors(), open + 500 + 299);
     for (number, stream) in flood.iter_mut().enumerate() {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         match number % 3 {
             // Silent.
             0 => {}
@@ -369,7 +369,7 @@ fn leave_sessions(address: SocketAddr, sessions: usize) {
             .iter_mut()
             .for_each(|raw| raw.send_bytes(&hello).unwrap());
         for client in &mut clients {
-            let answer = client.receive(PATIENCE);
+            let answer = client.receive(WAIT_TIMEOUT);
             assert!(
                 matches!(answer, Received::Frame(_)),
                 "no session: {answer:?}"

@@ -114,7 +114,7 @@ fn lost_by_a_cut(dir: &Path, more: &str, loss: Loss) -> usize {
     let acknowledged = create_until_cut(address, || process.kill());
     assert!(acknowledged >= 1000);
     drop(process);
-    disk.cut(loss).unwrap();
+    disk.power_loss(loss).unwrap();
     let process = start_on(&disk, dir, more);
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());

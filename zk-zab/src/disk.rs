@@ -26,104 +26,104 @@ pub enum Write {
     Truncate(Zxid),
     /// W4: The image that was read last replaces the log and the snapshots. It ends with this transaction, whose epoch is the current one if that
     /// is an earlier one.
-    Install(Zxid),
-    /// W6: Whether this member is [blank](crate::Found::is_blank) if it is started again, whatever its log has then.
-    Blank(bool),
+    InstallSnapshot(Zxid),
+    /// W6: Whether this member is [blank](crate::RecoveredState::may_have_lost_log) if it is started again, whatever its log has then.
+    MayHaveLostLog(bool),
 }
 
 /// What is on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Written {
+pub(crate) struct DiskState {
     pub(crate) accepted_epoch: u32,
     pub(crate) current_epoch: u32,
-    pub(crate) last: Zxid,
+    pub(crate) last_zxid: Zxid,
 }
 
-impl Written {
-    fn after(mut self, write: &Write) -> Self {
+impl DiskState {
+    fn apply(mut self, write: &Write) -> Self {
         match write {
             Write::AcceptedEpoch(epoch) => self.accepted_epoch = *epoch,
             Write::CurrentEpoch(epoch) => self.current_epoch = *epoch,
-            Write::Append(txn) => self.last = txn.zxid,
-            Write::Truncate(last) => self.last = *last,
-            Write::Install(last) => {
-                self.last = *last;
-                self.current_epoch = self.current_epoch.max(last.epoch());
+            Write::Append(txn) => self.last_zxid = txn.zxid,
+            Write::Truncate(last_zxid) => self.last_zxid = *last_zxid,
+            Write::InstallSnapshot(last_zxid) => {
+                self.last_zxid = *last_zxid;
+                self.current_epoch = self.current_epoch.max(last_zxid.epoch());
             }
-            Write::Blank(_) => {}
+            Write::MayHaveLostLog(_) => {}
         }
         self
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct DiskTracker {
     /// Once everything is written.
-    planned: Written,
+    planned: DiskState,
     /// Now.
-    written: Written,
-    issued: Ticket,
+    durable: DiskState,
+    last_issued: Ticket,
     /// What will be written after each.
-    under_way: VecDeque<(Ticket, Written)>,
+    in_flight: VecDeque<(Ticket, DiskState)>,
 }
 
-impl Disk {
-    pub(crate) fn new(written: Written) -> Self {
+impl DiskTracker {
+    pub(crate) fn new(durable: DiskState) -> Self {
         Self {
-            planned: written,
-            written,
+            planned: durable,
+            durable,
             ..Self::default()
         }
     }
 
-    pub(crate) fn planned(&self) -> Written {
+    pub(crate) fn planned(&self) -> DiskState {
         self.planned
     }
 
-    pub(crate) fn written(&self) -> Written {
-        self.written
+    pub(crate) fn durable(&self) -> DiskState {
+        self.durable
     }
 
     /// The last write that was asked for.
-    pub(crate) fn issued(&self) -> Ticket {
-        self.issued
+    pub(crate) fn last_issued(&self) -> Ticket {
+        self.last_issued
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.under_way.is_empty()
+        self.in_flight.is_empty()
     }
 
-    pub(crate) fn is_done(&self, ticket: Ticket) -> bool {
-        let next = self.under_way.front();
+    pub(crate) fn is_durable(&self, ticket: Ticket) -> bool {
+        let next = self.in_flight.front();
         next.is_none_or(|(next, _)| *next > ticket)
     }
 
     pub(crate) fn issue(&mut self, write: &Write) -> Ticket {
-        self.planned = self.planned.after(write);
-        let Written {
+        self.planned = self.planned.apply(write);
+        let DiskState {
             accepted_epoch,
             current_epoch,
-            last,
+            last_zxid,
         } = self.planned;
         assert!(
-            last.epoch() <= current_epoch && current_epoch <= accepted_epoch,
+            last_zxid.epoch() <= current_epoch && current_epoch <= accepted_epoch,
             "nobody could start with {:?}",
             self.planned
         );
-        self.issued.0 += 1;
-        self.under_way.push_back((self.issued, self.planned));
-        self.issued
+        self.last_issued.0 += 1;
+        self.in_flight.push_back((self.last_issued, self.planned));
+        self.last_issued
     }
 
     /// This one and all before it are durable.
-    pub(crate) fn done(&mut self, ticket: Ticket) {
-        assert!(ticket <= self.issued, "{ticket:?} was not issued");
+    pub(crate) fn on_persisted(&mut self, ticket: Ticket) {
+        assert!(ticket <= self.last_issued, "{ticket:?} was not issued");
         while self
-            .under_way
+            .in_flight
             .front()
             .is_some_and(|(next, _)| *next <= ticket)
         {
-            self.written = self.under_way.pop_front().expect("there is one").1;
+            self.durable = self.in_flight.pop_front().expect("there is one").1;
         }
     }
 }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use zk_proto::Zxid;
 
 /// How many committed transactions are kept for learners that come back.
-const KEPT: usize = 500;
+const MAX_RETAINED_TXNS: usize = 500;
 /// How many bytes they have at most. A learner that lacks more is sent what is on disk, piece by piece.
-const KEPT_BYTES: usize = 16 << 20;
+const MAX_RETAINED_BYTES: usize = 16 << 20;
 
 /// A transaction: its number, and its bytes as logs and proposals hold them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Txn {
 }
 
 /// Whether nothing is missing between the two: the next number, or the first one of a later epoch.
-pub(crate) fn follows(last: Zxid, next: Zxid) -> bool {
+pub(crate) fn is_successor(last: Zxid, next: Zxid) -> bool {
     let is_next = next.epoch() == last.epoch() && last.0.checked_add(1) == Some(next.0);
     is_next || next.epoch() > last.epoch() && next.counter() == 1
 }
@@ -29,32 +29,32 @@ pub(crate) fn follows(last: Zxid, next: Zxid) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// The last transaction that is not here. All later ones are.
-    floor: Zxid,
+    base_zxid: Zxid,
     txns: VecDeque<Txn>,
     /// Of all these.
-    bytes: usize,
+    total_bytes: usize,
 }
 
 /// How a learner begins to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum SyncMode {
     /// It lacks what comes behind its last transaction, and has nothing else.
     Diff,
     /// It has to forget what comes behind this one.
     Trunc(Zxid),
     /// It has something else behind this one, and nobody knows how much: it has to begin anew.
-    Fork(Zxid),
+    Diverged(Zxid),
     /// What it lacks is not here any more.
-    Older,
+    TooOld,
 }
 
 impl History {
-    /// With the last transactions of a log. `floor` is the one before them.
-    pub(crate) fn new(floor: Zxid, txns: impl IntoIterator<Item = Txn>) -> Self {
+    /// With the last transactions of a log. `base_zxid` is the one before them.
+    pub(crate) fn new(base_zxid: Zxid, txns: impl IntoIterator<Item = Txn>) -> Self {
         let mut history = Self {
-            floor,
+            base_zxid,
             txns: VecDeque::new(),
-            bytes: 0,
+            total_bytes: 0,
         };
         for txn in txns {
             history.push(txn);
@@ -63,64 +63,64 @@ impl History {
     }
 
     /// The same, if there is no gap.
-    pub(crate) fn checked(floor: Zxid, txns: Vec<Txn>) -> Option<Self> {
-        let mut last = floor;
-        let is_whole = txns.iter().all(|txn| {
+    pub(crate) fn try_new(base_zxid: Zxid, txns: Vec<Txn>) -> Option<Self> {
+        let mut last = base_zxid;
+        let is_contiguous = txns.iter().all(|txn| {
             let before = std::mem::replace(&mut last, txn.zxid);
-            follows(before, txn.zxid)
+            is_successor(before, txn.zxid)
         });
-        is_whole.then(|| Self::new(floor, txns))
+        is_contiguous.then(|| Self::new(base_zxid, txns))
     }
 
     /// The last transaction that is not here.
-    pub(crate) fn floor(&self) -> Zxid {
-        self.floor
+    pub(crate) fn base_zxid(&self) -> Zxid {
+        self.base_zxid
     }
 
-    pub(crate) fn last(&self) -> Zxid {
-        self.txns.back().map_or(self.floor, |txn| txn.zxid)
+    pub(crate) fn last_zxid(&self) -> Zxid {
+        self.txns.back().map_or(self.base_zxid, |txn| txn.zxid)
     }
 
     pub(crate) fn push(&mut self, txn: Txn) {
         assert!(
-            follows(self.last(), txn.zxid),
+            is_successor(self.last_zxid(), txn.zxid),
             "{:?} behind {:?}",
             txn.zxid,
-            self.last()
+            self.last_zxid()
         );
-        self.bytes += txn.bytes.len();
+        self.total_bytes += txn.bytes.len();
         self.txns.push_back(txn);
     }
 
     /// Forgets what comes behind this one.
-    pub(crate) fn cut(&mut self, last: Zxid) {
+    pub(crate) fn truncate(&mut self, last: Zxid) {
         while let Some(txn) = self.txns.back().filter(|txn| txn.zxid > last) {
-            self.bytes -= txn.bytes.len();
+            self.total_bytes -= txn.bytes.len();
             self.txns.pop_back();
         }
         if self.txns.is_empty() {
-            self.floor = self.floor.min(last);
+            self.base_zxid = self.base_zxid.min(last);
         }
     }
 
     /// Begins behind this one.
-    pub(crate) fn begin(&mut self, floor: Zxid) {
-        *self = Self::new(floor, []);
+    pub(crate) fn reset(&mut self, base_zxid: Zxid) {
+        *self = Self::new(base_zxid, []);
     }
 
     /// Forgets the oldest of those that are committed.
     pub(crate) fn trim(&mut self, committed: Zxid) {
-        while (self.txns.len() > KEPT || self.bytes > KEPT_BYTES)
+        while (self.txns.len() > MAX_RETAINED_TXNS || self.total_bytes > MAX_RETAINED_BYTES)
             && let Some(txn) = self.txns.front().filter(|txn| txn.zxid < committed)
         {
-            self.floor = txn.zxid;
-            self.bytes -= txn.bytes.len();
+            self.base_zxid = txn.zxid;
+            self.total_bytes -= txn.bytes.len();
             self.txns.pop_front();
         }
     }
 
     /// Whether this transaction is here.
-    pub(crate) fn has(&self, zxid: Zxid) -> bool {
+    pub(crate) fn contains(&self, zxid: Zxid) -> bool {
         let found = self.txns.binary_search_by_key(&zxid, |txn| txn.zxid);
         found.is_ok()
     }
@@ -131,33 +131,35 @@ impl History {
         self.txns.range(first..)
     }
 
-    /// How a learner whose log ends with `peer` comes to have the history up to `last`, and behind which transaction it goes on.
-    pub(crate) fn plan(&self, peer: Zxid, last: Zxid) -> (Start, Zxid) {
+    /// How a learner whose log ends with `peer_last_zxid` comes to have the history up to `last`, and behind which transaction it goes on.
+    pub(crate) fn plan_sync(&self, peer_last_zxid: Zxid, last: Zxid) -> (SyncMode, Zxid) {
         // A number without a transaction: the learner has none of that epoch.
-        let is_empty_epoch = peer.counter() == 0;
-        if peer == last {
+        let is_empty_epoch = peer_last_zxid.counter() == 0;
+        if peer_last_zxid == last {
             // H4
-            return (Start::Diff, peer);
+            return (SyncMode::Diff, peer_last_zxid);
         }
-        if peer > last && !is_empty_epoch {
+        if peer_last_zxid > last && !is_empty_epoch {
             // H5: whoever has less than what is in memory has it on disk, whole.
-            return (Start::Trunc(last), last);
+            return (SyncMode::Trunc(last), last);
         }
-        if peer < self.floor {
-            return (Start::Older, last);
+        if peer_last_zxid < self.base_zxid {
+            return (SyncMode::TooOld, last);
         }
-        let before = self.txns.partition_point(|txn| txn.zxid <= peer);
+        let before = self.txns.partition_point(|txn| txn.zxid <= peer_last_zxid);
         let before = before
             .checked_sub(1)
-            .map_or(self.floor, |at| self.txns[at].zxid);
-        if before == peer || is_empty_epoch {
+            .map_or(self.base_zxid, |index| self.txns[index].zxid);
+        if before == peer_last_zxid || is_empty_epoch {
             // H4
-            return (Start::Diff, before.min(last));
+            return (SyncMode::Diff, before.min(last));
         }
         // H5: it has something that we lack. Beyond the end of an epoch nobody knows how much it would have to forget.
-        match self.after(peer).next() {
-            Some(next) if next.zxid.epoch() == peer.epoch() => (Start::Trunc(before), before),
-            _ => (Start::Fork(before), before),
+        match self.after(peer_last_zxid).next() {
+            Some(next) if next.zxid.epoch() == peer_last_zxid.epoch() => {
+                (SyncMode::Trunc(before), before)
+            }
+            _ => (SyncMode::Diverged(before), before),
         }
     }
 }
@@ -181,49 +183,52 @@ mod tests {
 
     /// Every relation of a learner's last transaction to ours.
     #[test]
-    fn h4_h5_the_plan_fits_what_the_learner_has() {
-        let at = Zxid::new;
-        let plan = |peer| history().plan(peer, at(3, 2));
-        for (peer, expected) in [
-            (at(3, 2), (Start::Diff, at(3, 2))),
-            (at(3, 1), (Start::Diff, at(3, 1))),
-            (at(1, 6), (Start::Diff, at(1, 6))),
-            (at(1, 5), (Start::Diff, at(1, 5))),
-            (at(1, 4), (Start::Older, at(3, 2))),
-            (at(0, 0), (Start::Older, at(3, 2))),
+    fn h4_h5_sync_mode_depends_on_learner_last_zxid() {
+        let zxid = Zxid::new;
+        let plan = |peer_last_zxid| history().plan_sync(peer_last_zxid, zxid(3, 2));
+        for (peer_last_zxid, expected) in [
+            (zxid(3, 2), (SyncMode::Diff, zxid(3, 2))),
+            (zxid(3, 1), (SyncMode::Diff, zxid(3, 1))),
+            (zxid(1, 6), (SyncMode::Diff, zxid(1, 6))),
+            (zxid(1, 5), (SyncMode::Diff, zxid(1, 5))),
+            (zxid(1, 4), (SyncMode::TooOld, zxid(3, 2))),
+            (zxid(0, 0), (SyncMode::TooOld, zxid(3, 2))),
             // More than we have, of our epoch or a later one.
-            (at(3, 3), (Start::Trunc(at(3, 2)), at(3, 2))),
-            (at(4, 1), (Start::Trunc(at(3, 2)), at(3, 2))),
+            (zxid(3, 3), (SyncMode::Trunc(zxid(3, 2)), zxid(3, 2))),
+            (zxid(4, 1), (SyncMode::Trunc(zxid(3, 2)), zxid(3, 2))),
             // It has heard of an epoch, and has nothing of it.
-            (at(3, 0), (Start::Diff, at(1, 7))),
-            (at(4, 0), (Start::Diff, at(3, 2))),
+            (zxid(3, 0), (SyncMode::Diff, zxid(1, 7))),
+            (zxid(4, 0), (SyncMode::Diff, zxid(3, 2))),
             // What we never had, at the end of an epoch.
-            (at(1, 8), (Start::Fork(at(1, 7)), at(1, 7))),
-            (at(2, 1), (Start::Fork(at(1, 7)), at(1, 7))),
+            (zxid(1, 8), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
+            (zxid(2, 1), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
         ] {
-            assert_eq!(plan(peer), expected, "{peer}");
+            assert_eq!(plan(peer_last_zxid), expected, "{peer_last_zxid}");
         }
         // Only what is committed counts: the rest is proposed again.
         assert_eq!(
-            history().plan(at(3, 2), at(3, 1)),
-            (Start::Trunc(at(3, 1)), at(3, 1))
+            history().plan_sync(zxid(3, 2), zxid(3, 1)),
+            (SyncMode::Trunc(zxid(3, 1)), zxid(3, 1))
         );
         let empty = History::default();
-        assert_eq!(empty.plan(at(0, 0), at(0, 0)), (Start::Diff, at(0, 0)));
         assert_eq!(
-            empty.plan(at(1, 1), at(0, 0)),
-            (Start::Trunc(at(0, 0)), at(0, 0))
+            empty.plan_sync(zxid(0, 0), zxid(0, 0)),
+            (SyncMode::Diff, zxid(0, 0))
+        );
+        assert_eq!(
+            empty.plan_sync(zxid(1, 1), zxid(0, 0)),
+            (SyncMode::Trunc(zxid(0, 0)), zxid(0, 0))
         );
     }
 
     #[test]
-    fn the_end_is_cut_and_the_beginning_forgotten() {
+    fn truncate_drops_newest_and_trim_drops_oldest() {
         let mut history = history();
-        history.cut(Zxid::new(3, 1));
-        assert_eq!(history.last(), Zxid::new(3, 1));
-        history.cut(Zxid::new(1, 2));
+        history.truncate(Zxid::new(3, 1));
+        assert_eq!(history.last_zxid(), Zxid::new(3, 1));
+        history.truncate(Zxid::new(1, 2));
         assert_eq!(
-            (history.last(), history.after(Zxid(0)).count()),
+            (history.last_zxid(), history.after(Zxid(0)).count()),
             (Zxid::new(1, 2), 0)
         );
         for counter in 3..700 {
@@ -232,7 +237,7 @@ mod tests {
         history.trim(Zxid::new(1, 100));
         assert_eq!(history.after(Zxid(0)).count(), 600);
         history.trim(Zxid::new(1, 600));
-        assert_eq!(history.after(Zxid(0)).count(), KEPT);
+        assert_eq!(history.after(Zxid(0)).count(), MAX_RETAINED_TXNS);
 
         let megabyte = Bytes::from(vec![0; 1 << 20]);
         for counter in 700..760 {
@@ -244,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_missing_between_two_that_follow() {
+    fn successor_is_next_counter_or_first_of_later_epoch() {
         let last = Zxid::new(2, 5);
         for (next, expected) in [
             (2, 6),
@@ -260,12 +265,12 @@ mod tests {
         .zip([true, true, true, false, false, false, false, false])
         {
             assert_eq!(
-                follows(last, Zxid::new(next.0, next.1)),
+                is_successor(last, Zxid::new(next.0, next.1)),
                 expected,
                 "{next:?}"
             );
         }
         // There is no next one, and that is no reason to stop.
-        assert!(!follows(Zxid(i64::MAX), Zxid(i64::MIN)));
+        assert!(!is_successor(Zxid(i64::MAX), Zxid(i64::MIN)));
     }
 }

@@ -11,15 +11,15 @@
 //! use zk_proto::quorum::{ForwardedRequest, ServerId};
 //! use zk_proto::txn::TxnHeader;
 //! use zk_proto::{OpCode, SessionId, Xid};
-//! use zk_zab::{Ensemble, Found, Limits, Member, Output, Role, Txn};
+//! use zk_zab::{QuorumConfig, RecoveredState, Timeouts, Member, Output, Role, Txn};
 //!
 //! let now = Duration::ZERO;
-//! let limits = Limits { tick: Duration::from_secs(2), init: 10, sync: 5 };
-//! let alone = Ensemble::majority([ServerId(1)]);
-//! let mut member = Member::start(now, ServerId(1), alone, "version=0".into(), limits, Found::default());
+//! let limits = Timeouts { tick: Duration::from_secs(2), init: 10, sync: 5 };
+//! let alone = QuorumConfig::majority([ServerId(1)]);
+//! let mut member = Member::start(now, ServerId(1), alone, "version=0".into(), limits, RecoveredState::default());
 //!
 //! let mut tree = Vec::new();
-//! while let Some(output) = member.next_output() {
+//! while let Some(output) = member.poll_output() {
 //!     match output {
 //!         // Here the disk is done at once.
 //!         Output::Write(ticket, _) => member.written(now, ticket),
@@ -35,7 +35,7 @@
 //!             member.sync(now, 7);
 //!         }
 //!         // The leader's preparation checks the request, and makes a transaction of it.
-//!         Output::Asked { request, .. } => {
+//!         Output::Prepare { request, .. } => {
 //!             let zxid = member.next_zxid().expect("it leads");
 //!             let header = TxnHeader { client_id: request.session, cxid: request.cxid, zxid, time: 0, op: request.op };
 //!             let mut bytes = BytesMut::new();
@@ -50,30 +50,30 @@
 //! assert_eq!(tree.len(), 1);
 //! ```
 //!
-//! [`Election`] is the first step by itself. It finds a leader among the members of an [`Ensemble`]. Give it what happens, and do what it says:
+//! [`Election`] is the first step by itself. It finds a leader among the members of an [`QuorumConfig`]. Give it what happens, and do what it says:
 //!
 //! ```
 //! use std::time::Duration;
 //! use zk_proto::quorum::ServerId;
-//! use zk_zab::{Action, Candidate, Election, Ensemble};
+//! use zk_zab::{Action, Candidate, Election, QuorumConfig};
 //!
-//! let ensemble = Ensemble::majority([1, 2, 3].map(ServerId));
+//! let ensemble = QuorumConfig::majority([1, 2, 3].map(ServerId));
 //! let mut members = [1, 2, 3].map(|id| Election::new(ServerId(id), ensemble.clone(), "version=0".into()));
 //! let now = Duration::ZERO;
 //! for member in &mut members {
-//!     member.look(now, Candidate::default());
+//!     member.look_for_leader(now, Candidate::default());
 //! }
 //! let mut leader = None;
 //! while leader.is_none() {
 //!     for from in 0..3 {
-//!         while let Some(action) = members[from].next_action() {
+//!         while let Some(action) = members[from].poll_action() {
 //!             match action {
 //!                 Action::Send(to, vote) => {
 //!                     let to = usize::try_from(to.0 - 1)?;
 //!                     members[to].receive(now, ServerId(from as i64 + 1), &vote);
 //!                 }
 //!                 Action::Elected(vote) => leader = Some(vote.leader),
-//!                 Action::Reconfigurable(other) => panic!("{other} changes its list of members"),
+//!                 Action::PeerReconfigEnabled(other) => panic!("{other} changes its list of members"),
 //!             }
 //!         }
 //!     }
@@ -85,16 +85,18 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod callers;
 mod disk;
 mod election;
-mod ensemble;
+mod election_connections;
 mod history;
 mod member;
+mod quorum_config;
 
-pub use callers::{Call, Callers, Errand};
 pub use disk::{Ticket, Write};
 pub use election::{Action, Candidate, Election};
-pub use ensemble::{BadGroups, Ensemble};
+pub use election_connections::{ConnectionAction, ElectionConnId, ElectionConnections};
 pub use history::Txn;
-pub use member::{Counters, Followers, Found, Limits, Link, Member, Output, Role};
+pub use member::{
+    Counters, LearnerStats, Member, Output, QuorumConnId, RecoveredState, Role, Timeouts,
+};
+pub use quorum_config::{InvalidGroups, QuorumConfig};

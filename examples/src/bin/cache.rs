@@ -26,7 +26,7 @@ async fn main() -> Result<(), Failure> {
     set(&operator, "ben", "20").await?;
 
     let limits = CuratorCache::start(&service, LIMITS)?;
-    limits.live().await?;
+    limits.wait_live().await?;
     println!("ada may send {} messages", limit(&limits, "ada"));
 
     let changed = tokio::spawn(follow(limits.clone()));
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Failure> {
 
     let known = changed.await??;
     // Whoever needs what was set a moment ago waits for it. Everybody else just looks.
-    limits.catch_up().await?;
+    limits.sync().await?;
     for (customer, expected) in [("ada", "15"), ("ben", "none"), ("cleo", "30")] {
         let told = known.get(customer).map_or("none", String::as_str);
         if (told, &*limit(&limits, customer)) != (expected, expected) {

@@ -37,7 +37,7 @@ async fn main() -> Result<(), Failure> {
     desk.initialize(&settings("hello", "English")).await?;
 
     let config = Configuration::<Settings>::start(&client, PATH)?;
-    config.newest().await?;
+    config.fetch_latest().await?;
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let address = listener.local_addr()?;
     let mut tasks = JoinSet::new();

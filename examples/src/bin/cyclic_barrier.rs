@@ -51,7 +51,7 @@ fn neighbours(ring: &[u64; START.len()], cell: usize) -> u64 {
 async fn work(client: Client, rings: Rings) -> Result<(), Failure> {
     let barrier = CyclicBarrier::new(&client, PATH, u32::try_from(START.len())?)?;
     let mut member = barrier.join().await?;
-    let cell = member.place();
+    let cell = member.index();
     for step in 1..=STEPS {
         {
             let mut rings = rings.lock().unwrap_or_else(PoisonError::into_inner);

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use zk_client::Client;
 use zk_recipes::{
-    PresenceState, ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
+    NodeState, ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
 };
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Failure> {
     for id in ["ada", "ben", "cleo"] {
         first.push(Instance::start(&server, id).await?);
     }
-    greeter.cache().catch_up().await?;
+    greeter.cache().sync().await?;
 
     let (tells, counts) = watch::channel(Counts::new());
     let story = come_and_go(&server, first, counts);
@@ -82,7 +82,7 @@ async fn come_and_go(
     let hosts = server.hosts().split('/').next().unwrap_or_default();
     kill::session(hosts, session, password).await?;
     while let Some(state) = states.next().await {
-        if matches!(state, PresenceState::Present(_)) && Some(&state) != before.as_ref() {
+        if matches!(state, NodeState::Present(_)) && Some(&state) != before.as_ref() {
             println!("ada is registered again");
             break;
         }
@@ -151,7 +151,7 @@ impl Instance {
         let here = ServiceInstance::builder("greeter").id(id);
         let here = here.address(address.ip().to_string()).port(address.port());
         let registration = ServiceDiscovery::new(&client, SERVICES)?.register(here.build())?;
-        registration.present().await?;
+        registration.wait_created().await?;
         println!("{id} is registered");
         Ok(Self {
             client,

@@ -95,7 +95,7 @@ async fn run() -> Result<bool, Failure> {
                 &format!("server {next} leads; no write was possible for {pause:.1?}"),
             );
             ensemble.restart(leader).await?;
-            ensemble.wait_until_served().await;
+            ensemble.wait_until_serving().await;
             stage.say("", &format!("server {leader} is back"));
             everybody(&mut turns_seen).await?;
         }
@@ -174,7 +174,7 @@ impl Contender {
                 self.stage.record(self.name, Event::Queued);
                 mutex.enter().await?
             };
-            let guard = place.turn().await?;
+            let guard = place.wait().await?;
             let token = guard.fencing_token().get();
             self.stage.record(self.name, Event::Granted { token });
             let work = async {

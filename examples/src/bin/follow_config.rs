@@ -11,7 +11,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let client = Client::connect(hosts).await?;
     let worker = PersistentNode::start(&client, format!("/app/workers/{name}"), "")?;
-    worker.present().await?;
+    worker.wait_created().await?;
     loop {
         let (config, changed) = client.get_data("/app/config").watch().await?;
         println!("{}", String::from_utf8_lossy(&config.data));

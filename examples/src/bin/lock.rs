@@ -163,7 +163,7 @@ impl Contender {
     async fn new(name: &'static str, scene: &Scene) -> Result<Self, Failure> {
         let client = Client::builder(&scene.hosts)?
             .session_timeout(SESSION_TIMEOUT)
-            .connect_patience(scene.patience)
+            .connection_timeout(scene.patience)
             .connect()
             .await?;
         let mutex = InterProcessMutex::builder(&client, &scene.path)
@@ -184,7 +184,7 @@ impl Contender {
         let mut waiting = self.mutex.enter().await?;
         let (stage, name) = (Arc::clone(&self.stage), self.name);
         let task = tokio::spawn(async move {
-            let guard = waiting.turn().await?;
+            let guard = waiting.wait().await?;
             let token = guard.fencing_token().get();
             stage.record(name, Event::Granted { token });
             let session = guard.session_id();

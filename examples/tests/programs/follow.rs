@@ -6,7 +6,7 @@ use std::time::Duration;
 use examples::follow;
 use tokio::sync::watch;
 use zk_client::{Client, CreateMode};
-use zk_recipes::{GroupMember, PresenceState};
+use zk_recipes::{GroupMember, NodeState};
 use zk_server_lite::ZkServer;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -92,6 +92,6 @@ async fn a_worker_is_in_the_list_for_as_long_as_it_lives() -> Result<(), Failure
 
     client.close().await?;
     until(&mut workers, |now| !is_there(now)).await?;
-    assert_eq!(worker.state(), PresenceState::Closed);
+    assert_eq!(worker.state(), NodeState::Closed);
     Ok(())
 }

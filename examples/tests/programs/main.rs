@@ -15,7 +15,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 fn runs(program: &str) -> Result<(), Failure> {
     let mut command = Command::new(program);
-    let _server = match Kind::from_environment() {
+    let _server = match Kind::from_env() {
         Kind::Embedded => None,
         _ => {
             let server = Target::start(Options::default())?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use examples::processes::Process;
 use tempfile::TempDir;
 use testkit::options::Options;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use testkit::{java, python};
 use tests::target::Target;
 use zk_client::Client;
@@ -50,7 +50,7 @@ impl Running {
     async fn prints(&self, lines: &[&str]) {
         let name = self.output.display();
         let printed = async || (self.printed() == lines).then_some(());
-        eventually(&format!("{name} has {lines:?}"), PATIENCE, printed).await;
+        eventually(&format!("{name} has {lines:?}"), WAIT_TIMEOUT, printed).await;
     }
 
     /// What it has printed, once it has ended as it should.
@@ -87,7 +87,7 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
     let classes = directory.path().to_owned();
     let compiled = blocking(move || compiled(&classes)).await;
     let classes = compiled.unwrap();
-    let server = Target::launch(Options::default()).await?;
+    let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     let first = client.create("/shop/last-invoice", "0").with_parents();
@@ -98,7 +98,7 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
 
     let mut theirs = Command::new(java::runtime()?);
     theirs
-        .args(java::QUICK_START)
+        .args(java::FAST_STARTUP_FLAGS)
         .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
         .args(["-cp", &classes, "Invoices", &hosts, &EACH.to_string()]);
     let mut ours = Command::new(env!("CARGO_BIN_EXE_invoices"));
@@ -124,7 +124,7 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
 #[ignore = "needs kazoo"]
 async fn kazoo_and_we_take_a_configuration_in_turn() -> Result<(), Failure> {
     let python = python::with_kazoo().unwrap();
-    let server = Target::launch(Options::default()).await?;
+    let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     client.create(CONFIG, "blue").with_parents().await?;
@@ -192,7 +192,7 @@ async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() ->
     let others: Result<Vec<_>, _> = names.into_iter().map(built).collect();
     let mut programs = others.unwrap();
     programs.push(env!("CARGO_BIN_EXE_follow_config").into());
-    let server = Target::launch(Options::default()).await?;
+    let server = Target::start_async(Options::default()).await?;
     let client = Client::connect(server.connect_string()).await?;
     client.create(CONFIG, "blue").with_parents().await?;
     client.create(WORKERS, "").await?;
@@ -218,7 +218,10 @@ async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() ->
     }
     client.set_data(CONFIG, "stop").await?;
     for worker in workers {
-        assert_eq!(soon(worker.ends()).await?, ["blue", "green", "stop"]);
+        assert_eq!(
+            with_timeout(worker.ends()).await?,
+            ["blue", "green", "stop"]
+        );
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use examples::processes::Process;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use testkit::options::Options;
-use testkit::wait::{PATIENCE, eventually};
+use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tests::target::Target;
 use zk_client::Client;
 use zk_recipes::LeaderSelector;
@@ -46,7 +46,7 @@ impl Replica {
             let health = std::fs::read_to_string(&self.health).ok()?;
             (health == wanted).then_some(())
         };
-        eventually(wanted, PATIENCE, health).await;
+        eventually(wanted, WAIT_TIMEOUT, health).await;
     }
 
     /// Ends it with a signal: it must end as it was asked to.
@@ -61,7 +61,7 @@ impl Replica {
 #[tokio::test]
 async fn the_next_replica_takes_over_when_the_leader_is_told_to_end() -> Result<(), Failure> {
     let timeout = SESSION_TIMEOUT.as_millis();
-    let server = Target::launch(Options::default().set("minSessionTimeout", timeout)).await?;
+    let server = Target::start_async(Options::default().set("minSessionTimeout", timeout)).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     assert_eq!(client.session_timeout(), SESSION_TIMEOUT);
@@ -75,7 +75,7 @@ async fn the_next_replica_takes_over_when_the_leader_is_told_to_end() -> Result<
         next.is("following").await;
         // In the queue before the signal is sent.
         let queued = async || (election.participants().await.ok()?.len() == 2).then_some(());
-        eventually("two take part", PATIENCE, queued).await;
+        eventually("two take part", WAIT_TIMEOUT, queued).await;
 
         leader.ends(signal).await?;
 
@@ -104,7 +104,7 @@ async fn the_exit_status_tells_whether_a_start_can_help() -> Result<(), Failure>
     let malformed = service("zk1;zk2").output()?;
     assert_eq!(malformed.status.code(), Some(2), "{malformed:?}");
 
-    let server = Target::launch(Options::default()).await?;
+    let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     // A latch is on the path: the election fails.

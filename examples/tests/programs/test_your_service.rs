@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use zk_client::{Client, Outcome};
 use zk_recipes::{ErrorKind, InterProcessMutex};
-use zk_server_lite::{AfterSwallow, Operation, ZkEnsemble, ZkServer};
+use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
 
 #[tokio::test]
 async fn an_expired_session_ends_work_under_the_lock() -> Result<(), Box<dyn std::error::Error>> {
@@ -29,7 +29,7 @@ async fn a_cut_connection_keeps_the_lock() -> Result<(), Box<dyn std::error::Err
         .acquire()
         .await?;
 
-    assert!(server.cut_connection(client.session_id()));
+    assert!(server.drop_connection(client.session_id()));
 
     guard.verify().await?; // waits for the next connection, and asks the server
     guard.release().await?;
@@ -40,11 +40,11 @@ async fn a_cut_connection_keeps_the_lock() -> Result<(), Box<dyn std::error::Err
 async fn a_lost_reply_is_an_unknown_outcome() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
-    let lost = server.swallow_next_reply(Operation::Create, AfterSwallow::Cut);
+    let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
 
     let error = client.create("/order-7", "paid").await.unwrap_err();
 
-    assert!(lost.happened());
+    assert!(lost.triggered());
     assert_eq!(error.outcome(), Outcome::Unknown);
     let order = client.get_data("/order-7").await?; // it was done
     assert_eq!(&order.data[..], b"paid");
@@ -64,11 +64,14 @@ async fn a_silent_server_ends_work_in_time() -> Result<(), Box<dyn std::error::E
         .acquire()
         .await?;
 
-    server.freeze();
+    server.pause();
 
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Unsafe));
-    server.thaw();
+    assert!(matches!(
+        stopped.unwrap_err().kind(),
+        ErrorKind::MayHaveExpired
+    ));
+    server.resume();
     Ok(())
 }
 
@@ -88,15 +91,18 @@ async fn a_client_that_is_cut_off_stops_in_time() -> Result<(), Box<dyn std::err
         .acquire()
         .await?;
 
-    server.freeze_session(client.session_id());
+    server.pause_session(client.session_id());
 
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Unsafe));
+    assert!(matches!(
+        stopped.unwrap_err().kind(),
+        ErrorKind::MayHaveExpired
+    ));
     let next = InterProcessMutex::new(&other, "/locks/report")?
         .acquire() // waits until the server has ended the silent session
         .await?;
     next.release().await?;
-    server.thaw();
+    server.resume();
     Ok(())
 }
 
@@ -167,9 +173,12 @@ async fn an_hour_passes_in_no_time() -> Result<(), Box<dyn std::error::Error>> {
     tokio::time::sleep(Duration::from_secs(3600)).await; // the client's pings go on
 
     guard.verify().await?;
-    server.freeze();
+    server.pause();
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Unsafe));
+    assert!(matches!(
+        stopped.unwrap_err().kind(),
+        ErrorKind::MayHaveExpired
+    ));
     Ok(())
 }
 

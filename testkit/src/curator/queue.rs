@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::{CuratorClient, locked};
-use crate::wait::{PATIENCE, soon};
+use super::{CuratorClient, lock};
+use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
 /// Curator's queues, with what is said of an item when it is put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,12 +60,12 @@ impl Items {
     /// # Cancellation
     /// Safe.
     pub async fn next(&mut self) -> String {
-        let item = soon(self.0.recv()).await;
+        let item = with_timeout(self.0.recv()).await;
         item.expect("the client and the Java process live")
     }
 
     /// One that has come already.
-    pub fn at_once(&mut self) -> Option<String> {
+    pub fn try_next(&mut self) -> Option<String> {
         self.0.try_recv().ok()
     }
 }
@@ -82,7 +82,7 @@ impl CuratorClient {
     pub async fn put(&self, queue: Queue<'_>, path: &str, items: &[&str]) {
         let items = items.join(" ");
         let command = format!("put {} {path} {queue} {items}", queue.kind());
-        self.ask(&command, "put").await;
+        self.call(&command, "put").await;
     }
 
     /// Consumes a queue of this kind until the client is dropped.
@@ -94,29 +94,30 @@ impl CuratorClient {
     /// It consumes nevertheless.
     pub async fn consume(&self, queue: Queue<'_>, path: &str, lock_path: &str) -> Items {
         let (sender, items) = mpsc::unbounded_channel();
-        locked(&self.curator.listeners)
+        lock(&self.curator.listeners)
             .items
             .insert(self.name.clone(), sender);
         let command = format!("consume {} {path} {lock_path}", queue.kind());
-        self.ask(&command, "consuming").await;
+        self.call(&command, "consuming").await;
         Items(items)
     }
 
-    /// Takes an item out of a `SimpleDistributedQueue`; `None` if there is none within `limit`.
+    /// Takes an item out of a `SimpleDistributedQueue`; `None` if there is none within `timeout`.
     ///
     /// # Panics
     /// When Curator fails.
     ///
     /// # Cancellation
     /// An item may be taken nevertheless.
-    pub async fn take(&self, path: &str, limit: Duration) -> Option<String> {
-        let command = format!("take {path} {}", limit.as_millis());
-        let answer = tokio::time::timeout(limit + PATIENCE, self.answer(&command)).await;
-        let answer = answer.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
-        match answer.strip_prefix("took ") {
+    pub async fn take(&self, path: &str, timeout: Duration) -> Option<String> {
+        let command = format!("take {path} {}", timeout.as_millis());
+        let reply =
+            tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
+        let reply = reply.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
+        match reply.strip_prefix("took ") {
             Some(item) => Some(item.to_owned()),
-            None if answer == "timeout" => None,
-            None => panic!("{}: `{command}` is answered by `{answer}`", self.name),
+            None if reply == "timeout" => None,
+            None => panic!("{}: `{command}` is answered by `{reply}`", self.name),
         }
     }
 
@@ -128,7 +129,7 @@ impl CuratorClient {
     /// # Cancellation
     /// It is done nevertheless.
     pub async fn remove(&self, path: &str, id: &str) -> u32 {
-        let removed = self.ask(&format!("remove {path} {id}"), "removed").await;
+        let removed = self.call(&format!("remove {path} {id}"), "removed").await;
         removed.parse().expect("a number")
     }
 }

@@ -32,15 +32,15 @@ pub use tree::{Node, Tree};
 /// What goes wrong, once, with the next request of an opcode.
 pub enum Fault {
     /// Cut the connection; the request is not executed.
-    CutBefore,
+    DisconnectBefore,
     /// Execute the request, cut the connection before its reply.
-    CutAfter,
-    /// Execute the request, cut the connection and expire the session (its ephemerals stay until `bury`).
+    DisconnectAfter,
+    /// Execute the request, cut the connection and expire the session (its ephemerals stay until `reap_ephemerals`).
     ExpireAfter,
     /// Do something to the tree first, then execute the request.
-    First(Box<dyn FnOnce(&mut Tree) + Send>),
+    MutateBefore(Box<dyn FnOnce(&mut Tree) + Send>),
     /// Answer nothing, keep the connection.
-    Silence,
+    NoReply,
 }
 
 #[derive(Debug)]
@@ -51,15 +51,15 @@ struct State {
     next_session: i64,
     faults: VecDeque<(OpCode, Fault)>,
     /// Answered so every time.
-    refused: Option<(OpCode, ErrorCode)>,
+    rejected: Option<(OpCode, ErrorCode)>,
     /// Shakes hands and closes.
-    hanging_up: bool,
+    close_after_handshake: bool,
     handshakes: usize,
     /// Cut off from an ensemble.
     read_only: bool,
     /// Answers pings only.
-    deaf: bool,
-    log: Vec<(OpCode, String)>,
+    pings_only: bool,
+    requests: Vec<(OpCode, String)>,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
     accepting: bool,
@@ -77,14 +77,14 @@ struct Connection {
 
 /// The server. Its clones are the same server; it ends with the runtime that it was started on.
 #[derive(Clone, Debug)]
-pub struct Fake {
+pub struct FakeServer {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
     /// Where clients connect.
-    pub address: SocketAddr,
+    pub addr: SocketAddr,
 }
 
-impl Fake {
+impl FakeServer {
     /// Starts an empty server on a free port.
     ///
     /// # Panics
@@ -100,18 +100,18 @@ impl Fake {
                 sessions: BTreeSet::new(),
                 next_session: 0x0100_0000_0000_0001,
                 faults: VecDeque::new(),
-                refused: None,
-                hanging_up: false,
+                rejected: None,
+                close_after_handshake: false,
                 handshakes: 0,
                 read_only: false,
-                deaf: false,
-                log: Vec::new(),
+                pings_only: false,
+                requests: Vec::new(),
                 connections: BTreeMap::new(),
                 next_connection: 0,
                 accepting: true,
             })),
             changed: Arc::default(),
-            address: listener.local_addr().unwrap(),
+            addr: listener.local_addr().unwrap(),
         };
         let server = fake.clone();
         tokio::spawn(async move {
@@ -139,18 +139,22 @@ impl Fake {
     }
 
     /// The next request of `op` that no earlier rule takes.
-    pub fn fault(&self, op: OpCode, fault: Fault) {
-        self.state.lock().unwrap().faults.push_back((op, fault));
+    pub fn inject_fault(&self, op: OpCode, inject_fault: Fault) {
+        self.state
+            .lock()
+            .unwrap()
+            .faults
+            .push_back((op, inject_fault));
     }
 
     /// Answers every request of an opcode with an error, or none again.
-    pub fn refuse(&self, refused: Option<(OpCode, ErrorCode)>) {
-        self.state.lock().unwrap().refused = refused;
+    pub fn set_rejected(&self, rejected: Option<(OpCode, ErrorCode)>) {
+        self.state.lock().unwrap().rejected = rejected;
     }
 
     /// Shakes hands and closes at once, or stays again.
-    pub fn hang_up(&self, hanging_up: bool) {
-        self.state.lock().unwrap().hanging_up = hanging_up;
+    pub fn set_close_after_handshake(&self, close_after_handshake: bool) {
+        self.state.lock().unwrap().close_after_handshake = close_after_handshake;
     }
 
     /// Is cut off from an ensemble, and takes only who asks for that; or takes writes again.
@@ -159,8 +163,8 @@ impl Fake {
     }
 
     /// Takes every request and answers pings only, or goes on with what comes from then on.
-    pub fn deaf(&self, deaf: bool) {
-        self.state.lock().unwrap().deaf = deaf;
+    pub fn pings_only(&self, pings_only: bool) {
+        self.state.lock().unwrap().pings_only = pings_only;
     }
 
     /// How many handshakes were answered.
@@ -170,46 +174,46 @@ impl Fake {
     }
 
     /// Rules that no request met.
-    pub fn forget_faults(&self) {
+    pub fn clear_faults(&self) {
         self.state.lock().unwrap().faults.clear();
     }
 
     /// Looks at the tree, or changes it without events.
-    pub fn tree<T>(&self, look: impl FnOnce(&mut Tree) -> T) -> T {
-        look(&mut self.state.lock().unwrap().tree)
+    pub fn tree<T>(&self, f: impl FnOnce(&mut Tree) -> T) -> T {
+        f(&mut self.state.lock().unwrap().tree)
     }
 
     /// Changes the tree as another client would: with events.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Tree) -> T) -> T {
+    pub fn update_tree<T>(&self, update_tree: impl FnOnce(&mut Tree) -> T) -> T {
         let mut state = self.state.lock().unwrap();
-        let result = change(&mut state.tree);
-        state.publish();
+        let result = update_tree(&mut state.tree);
+        state.send_events();
         self.changed.notify_waiters();
         result
     }
 
     /// The names of a node's children, in order.
     #[must_use]
-    pub fn names(&self, parent: &str) -> Vec<String> {
-        self.tree(|tree| tree.names(parent))
+    pub fn children(&self, parent: &str) -> Vec<String> {
+        self.tree(|tree| tree.children(parent))
     }
 
     /// How many requests of `op` came in.
     #[must_use]
-    pub fn count(&self, op: OpCode) -> usize {
+    pub fn request_count(&self, op: OpCode) -> usize {
         self.state
             .lock()
             .unwrap()
-            .log
+            .requests
             .iter()
-            .filter(|(seen, _)| *seen == op)
+            .filter(|(logged, _)| *logged == op)
             .count()
     }
 
     /// The requests that came in so far, pings left out: operation and path.
     #[must_use]
-    pub fn log(&self) -> Vec<(OpCode, String)> {
-        self.state.lock().unwrap().log.clone()
+    pub fn requests(&self) -> Vec<(OpCode, String)> {
+        self.state.lock().unwrap().requests.clone()
     }
 
     /// How many watches there are at exactly this path.
@@ -224,7 +228,7 @@ impl Fake {
     }
 
     /// Cuts every connection.
-    pub fn cut(&self) {
+    pub fn disconnect_all(&self) {
         let mut state = self.state.lock().unwrap();
         for connection in state.connections.values() {
             let _ = connection.out.send(None);
@@ -233,7 +237,7 @@ impl Fake {
     }
 
     /// Refuses new connections, or takes them again.
-    pub fn accept(&self, accepting: bool) {
+    pub fn set_accepting(&self, accepting: bool) {
         self.state.lock().unwrap().accepting = accepting;
     }
 
@@ -243,18 +247,18 @@ impl Fake {
         for session in std::mem::take(&mut state.sessions) {
             state.tree.close_session(session);
         }
-        state.publish();
+        state.send_events();
         drop(state);
-        self.cut();
+        self.disconnect_all();
         self.changed.notify_waiters();
     }
 
     /// Removes the ephemerals of sessions that are over.
-    pub fn bury(&self) {
+    pub fn reap_ephemerals(&self) {
         let mut state = self.state.lock().unwrap();
         let live = state.sessions.clone();
-        state.tree.bury(&live);
-        state.publish();
+        state.tree.reap_ephemerals(&live);
+        state.send_events();
         drop(state);
         self.changed.notify_waiters();
     }
@@ -266,20 +270,20 @@ impl Fake {
     ///
     /// # Cancellation
     /// Nothing is held.
-    pub async fn until(&self, what: &str, mut wanted: impl FnMut(&Self) -> bool) {
+    pub async fn wait_until(&self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         loop {
             let changed = self.changed.notified();
-            if wanted(self) {
+            if condition(self) {
                 return;
             }
-            let soon = tokio::time::Instant::now() + Duration::from_millis(20);
+            let next_poll = tokio::time::Instant::now() + Duration::from_millis(20);
             assert!(
-                soon < deadline,
+                next_poll < deadline,
                 "never came true: {what}; log: {:?}",
-                self.log()
+                self.requests()
             );
-            let _ = tokio::time::timeout_at(soon, changed).await;
+            let _ = tokio::time::timeout_at(next_poll, changed).await;
         }
     }
 
@@ -311,20 +315,20 @@ impl Fake {
             }
             if connection.is_none() && buffer.starts_with(b"isro") {
                 let read_only = self.state.lock().unwrap().read_only;
-                let answer: &'static [u8] = if read_only { b"ro" } else { b"rw" };
-                let _ = out.send(Some(Bytes::from_static(answer)));
+                let reply: &'static [u8] = if read_only { b"ro" } else { b"rw" };
+                let _ = out.send(Some(Bytes::from_static(reply)));
                 break;
             }
             while let Ok(Some(frame)) = frames.decode(&mut buffer) {
                 let keep = match connection {
-                    None => match self.connect(&frame, &out) {
+                    None => match self.on_connect_request(&frame, &out) {
                         Some(id) => {
                             connection = Some(id);
                             true
                         }
                         None => false,
                     },
-                    Some(id) => self.request(id, &frame),
+                    Some(id) => self.on_request(id, &frame),
                 };
                 self.changed.notify_waiters();
                 if !keep {
@@ -340,7 +344,11 @@ impl Fake {
         let _ = writer.await;
     }
 
-    fn connect(&self, frame: &Bytes, out: &mpsc::UnboundedSender<Option<Bytes>>) -> Option<u64> {
+    fn on_connect_request(
+        &self,
+        frame: &Bytes,
+        out: &mpsc::UnboundedSender<Option<Bytes>>,
+    ) -> Option<u64> {
         let mut state = self.state.lock().unwrap();
         let request = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")).unwrap();
         if state.read_only && request.read_only != Some(true) {
@@ -365,7 +373,7 @@ impl Fake {
         };
         let _ = out.send(Some(framed(|out| response.encode(out))));
         state.handshakes += 1;
-        if session == 0 || state.hanging_up {
+        if session == 0 || state.close_after_handshake {
             return None;
         }
         let id = state.next_connection;
@@ -383,7 +391,7 @@ impl Fake {
     }
 
     /// False closes the connection.
-    fn request(&self, id: u64, frame: &Bytes) -> bool {
+    fn on_request(&self, id: u64, frame: &Bytes) -> bool {
         let mut state = self.state.lock().unwrap();
         let state = &mut *state;
         let Some(session) = state
@@ -397,26 +405,26 @@ impl Fake {
         let header = RequestHeader::decode(&mut reader).unwrap();
         let request = Request::decode(header.op, &mut reader).unwrap();
         if header.op != OpCode::PING {
-            state.log.push((header.op, path_of(&request)));
+            state.requests.push((header.op, path_of(&request)));
         }
-        if state.deaf && header.op != OpCode::PING {
+        if state.pings_only && header.op != OpCode::PING {
             return true;
         }
         let fault = state
             .faults
             .iter()
             .position(|(op, _)| *op == header.op)
-            .and_then(|at| state.faults.remove(at));
+            .and_then(|index| state.faults.remove(index));
         match fault {
-            Some((_, Fault::CutBefore)) => return false,
-            Some((_, Fault::Silence)) => return true,
-            Some((_, Fault::First(act))) => {
-                act(&mut state.tree);
-                state.publish();
+            Some((_, Fault::DisconnectBefore)) => return false,
+            Some((_, Fault::NoReply)) => return true,
+            Some((_, Fault::MutateBefore(mutate))) => {
+                mutate(&mut state.tree);
+                state.send_events();
             }
-            Some((_, fault @ (Fault::CutAfter | Fault::ExpireAfter))) => {
+            Some((_, fault @ (Fault::DisconnectAfter | Fault::ExpireAfter))) => {
                 let _ = state.execute(id, session, header.op, request);
-                state.publish();
+                state.send_events();
                 if matches!(fault, Fault::ExpireAfter) {
                     state.sessions.remove(&session);
                 }
@@ -424,22 +432,22 @@ impl Fake {
             }
             None => {}
         }
-        let answer = match state.refused {
+        let reply = match state.rejected {
             Some((op, code)) if op == header.op => Err(code),
             _ => state.execute(id, session, header.op, request),
         };
-        state.publish();
-        let (err, body) = match answer {
+        state.send_events();
+        let (err, body) = match reply {
             Ok(body) => (ErrorCode::OK, body),
             Err(code) => (code, Bytes::new()),
         };
-        let reply = ReplyHeader {
+        let reply_header = ReplyHeader {
             xid: header.xid,
             zxid: state.tree.zxid,
             err,
         };
         let frame = framed(|out| {
-            reply.encode(out);
+            reply_header.encode(out);
             out.extend_from_slice(&body);
         });
         if let Some(connection) = state.connections.get(&id) {
@@ -452,11 +460,11 @@ impl Fake {
 impl std::fmt::Debug for Fault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::CutBefore => "CutBefore",
-            Self::CutAfter => "CutAfter",
+            Self::DisconnectBefore => "CutBefore",
+            Self::DisconnectAfter => "CutAfter",
             Self::ExpireAfter => "ExpireAfter",
-            Self::First(_) => "First",
-            Self::Silence => "Silence",
+            Self::MutateBefore(_) => "First",
+            Self::NoReply => "Silence",
         })
     }
 }
@@ -503,17 +511,17 @@ impl State {
                 let results = if op == OpCode::MULTI {
                     self.multi(session, &multi.ops)
                 } else {
-                    self.reads(&multi.ops)
+                    self.multi_read(&multi.ops)
                 };
                 Ok(encoded(&MultiResponse { results }))
             }
             Request::PathWatch(read) => {
                 let path = read.path.or_empty();
-                let answer = self.tree.read(op, path);
+                let reply = self.tree.read(op, path);
                 let Some(connection) = self.connections.get_mut(&id).filter(|_| read.watch) else {
-                    return answer;
+                    return reply;
                 };
-                match (op, &answer) {
+                match (op, &reply) {
                     (OpCode::EXISTS, _) | (OpCode::GET_DATA, Ok(_)) => {
                         connection.data.insert(path.to_owned())
                     }
@@ -522,7 +530,7 @@ impl State {
                     }
                     _ => false,
                 };
-                answer
+                reply
             }
             Request::Path(read) => match op {
                 OpCode::SYNC => Ok(encoded(&PathResponse { path: read.path })),
@@ -534,7 +542,7 @@ impl State {
                     }))
                 }
                 OpCode::GET_ALL_CHILDREN_NUMBER => {
-                    let total_number = self.tree.descendants(read.path.or_empty())?;
+                    let total_number = self.tree.descendant_count(read.path.or_empty())?;
                     Ok(encoded(&TotalResponse { total_number }))
                 }
                 _ => Err(ErrorCode::UNIMPLEMENTED),
@@ -583,31 +591,31 @@ impl State {
                     Err(ErrorCode::NO_WATCHER)
                 }
             }
-            Request::SetWatches(again) => {
+            Request::SetWatches(watches) => {
                 let none = || None;
                 self.set_watches(
                     id,
-                    again.relative_zxid,
+                    watches.relative_zxid,
                     [
-                        again.data_watches,
-                        again.exist_watches,
-                        again.child_watches,
+                        watches.data_watches,
+                        watches.exist_watches,
+                        watches.child_watches,
                         none(),
                         none(),
                     ],
                 );
                 Ok(Bytes::new())
             }
-            Request::SetWatches2(again) => {
+            Request::SetWatches2(watches) => {
                 self.set_watches(
                     id,
-                    again.relative_zxid,
+                    watches.relative_zxid,
                     [
-                        again.data_watches,
-                        again.exist_watches,
-                        again.child_watches,
-                        again.persistent_watches,
-                        again.persistent_recursive_watches,
+                        watches.data_watches,
+                        watches.exist_watches,
+                        watches.child_watches,
+                        watches.persistent_watches,
+                        watches.persistent_recursive_watches,
                     ],
                 );
                 Ok(Bytes::new())
@@ -628,7 +636,7 @@ impl State {
     fn multi(&mut self, session: i64, ops: &[MultiOp<'_>]) -> Vec<MultiResult<'static>> {
         let before = self.tree.clone();
         let mut results = Vec::new();
-        self.tree.begin();
+        self.tree.begin_multi();
         for (index, op) in ops.iter().enumerate() {
             match self.tree.multi_op(session, op) {
                 Ok(result) => results.push(result),
@@ -637,7 +645,7 @@ impl State {
                     self.tree = before;
                     self.tree.zxid = zxid;
                     return (0..ops.len())
-                        .map(|at| match at.cmp(&index) {
+                        .map(|position| match position.cmp(&index) {
                             std::cmp::Ordering::Less => MultiResult::Error(ErrorCode::OK),
                             std::cmp::Ordering::Equal => MultiResult::Error(code),
                             std::cmp::Ordering::Greater => {
@@ -648,11 +656,11 @@ impl State {
                 }
             }
         }
-        self.tree.commit();
+        self.tree.commit_multi();
         results
     }
 
-    fn reads(&mut self, ops: &[MultiOp<'_>]) -> Vec<MultiResult<'static>> {
+    fn multi_read(&mut self, ops: &[MultiOp<'_>]) -> Vec<MultiResult<'static>> {
         ops.iter()
             .map(|op| self.tree.multi_read(op).unwrap_or_else(MultiResult::Error))
             .collect()
@@ -661,7 +669,7 @@ impl State {
     fn set_watches(
         &mut self,
         id: u64,
-        seen: Zxid,
+        relative_zxid: Zxid,
         lists: [Option<Vec<zk_proto::jute::Ustring<'_>>>; 5],
     ) {
         let Some(connection) = self.connections.get_mut(&id) else {
@@ -674,9 +682,13 @@ impl State {
                 let node = self.tree.stat(&path);
                 let event = match (list, node) {
                     (0 | 2, None) => Some(EventType::NODE_DELETED),
-                    (0, Some(stat)) if stat.mzxid > seen => Some(EventType::NODE_DATA_CHANGED),
+                    (0, Some(stat)) if stat.mzxid > relative_zxid => {
+                        Some(EventType::NODE_DATA_CHANGED)
+                    }
                     (1, Some(_)) => Some(EventType::NODE_CREATED),
-                    (2, Some(stat)) if stat.pzxid > seen => Some(EventType::NODE_CHILDREN_CHANGED),
+                    (2, Some(stat)) if stat.pzxid > relative_zxid => {
+                        Some(EventType::NODE_CHILDREN_CHANGED)
+                    }
                     _ => None,
                 };
                 match (event, list) {
@@ -696,7 +708,7 @@ impl State {
     }
 
     /// Sends the events of what just changed.
-    fn publish(&mut self) {
+    fn send_events(&mut self) {
         let zxid = self.tree.zxid;
         for Event { kind, path } in self.tree.take_events() {
             let parent = tree::parent(&path).to_owned();

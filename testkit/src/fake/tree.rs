@@ -23,7 +23,7 @@ pub struct Node {
     pub stat: Stat,
     /// What it was created as.
     pub mode: CreateMode,
-    creates: i32,
+    children_created: i32,
 }
 
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl Default for Tree {
             acl: vec![Acl::open_unsafe()],
             stat: Stat::default(),
             mode: CreateMode::Persistent,
-            creates: 0,
+            children_created: 0,
         };
         Self {
             nodes: BTreeMap::from([("/".to_owned(), root)]),
@@ -82,12 +82,12 @@ fn encoded(record: &impl Encode) -> Bytes {
 }
 
 impl Tree {
-    pub(super) fn begin(&mut self) {
+    pub(super) fn begin_multi(&mut self) {
         self.zxid.0 += 1;
         self.in_multi = true;
     }
 
-    pub(super) fn commit(&mut self) {
+    pub(super) fn commit_multi(&mut self) {
         self.in_multi = false;
     }
 
@@ -106,29 +106,29 @@ impl Tree {
     #[must_use]
     pub fn stat(&self, path: &str) -> Option<Stat> {
         let node = self.nodes.get(path)?;
-        let children = i32::try_from(self.names(path).len()).unwrap();
+        let children = i32::try_from(self.children(path).len()).unwrap();
         let length = i32::try_from(node.data.len()).unwrap();
         Some(Stat {
             num_children: children,
             data_length: length,
-            cversion: 2 * node.creates - children,
+            cversion: 2 * node.children_created - children,
             ..node.stat
         })
     }
 
     /// The names of a node's children, in order.
     #[must_use]
-    pub fn names(&self, path: &str) -> Vec<String> {
+    pub fn children(&self, path: &str) -> Vec<String> {
         let prefix = if path == "/" {
             "/".to_owned()
         } else {
             format!("{path}/")
         };
-        let below = self
+        let descendants = self
             .nodes
             .keys()
             .filter_map(|node| node.strip_prefix(&prefix));
-        below
+        descendants
             .filter(|name| !name.is_empty() && !name.contains('/'))
             .map(str::to_owned)
             .collect()
@@ -146,8 +146,12 @@ impl Tree {
         session: i64,
     ) -> Result<String, ErrorCode> {
         let zxid = self.next_zxid();
-        let above = parent(path).to_owned();
-        let suffix = self.nodes.get(&above).ok_or(ErrorCode::NO_NODE)?.creates;
+        let parent_path = parent(path).to_owned();
+        let suffix = self
+            .nodes
+            .get(&parent_path)
+            .ok_or(ErrorCode::NO_NODE)?
+            .children_created;
         let path = if mode.is_sequential() {
             format!("{path}{suffix:010}")
         } else {
@@ -156,12 +160,12 @@ impl Tree {
         if self.nodes.contains_key(&path) {
             return Err(ErrorCode::NODE_EXISTS);
         }
-        let above = self.nodes.get_mut(&above).unwrap();
-        if above.mode.is_ephemeral() {
+        let parent_node = self.nodes.get_mut(&parent_path).unwrap();
+        if parent_node.mode.is_ephemeral() {
             return Err(ErrorCode::NO_CHILDREN_FOR_EPHEMERALS);
         }
-        above.creates += 1;
-        above.stat.pzxid = zxid;
+        parent_node.children_created += 1;
+        parent_node.stat.pzxid = zxid;
         let ephemeral_owner = if mode.is_ephemeral() { session } else { 0 };
         let stat = Stat {
             czxid: zxid,
@@ -175,7 +179,7 @@ impl Tree {
             acl: vec![Acl::open_unsafe()],
             stat,
             mode,
-            creates: 0,
+            children_created: 0,
         };
         self.nodes.insert(path.clone(), node);
         self.events.push(Event {
@@ -195,7 +199,7 @@ impl Tree {
         if version != -1 && node.stat.version != version {
             return Err(ErrorCode::BAD_VERSION);
         }
-        if !self.names(path).is_empty() {
+        if !self.children(path).is_empty() {
             return Err(ErrorCode::NOT_EMPTY);
         }
         self.nodes.remove(path);
@@ -251,7 +255,7 @@ impl Tree {
         }
     }
 
-    pub(super) fn bury(&mut self, live: &BTreeSet<i64>) {
+    pub(super) fn reap_ephemerals(&mut self, live: &BTreeSet<i64>) {
         let owners: BTreeSet<i64> = self
             .nodes
             .values()
@@ -266,13 +270,13 @@ impl Tree {
     }
 
     pub(super) fn ephemerals(&self, session: i64, prefix: &str) -> Vec<String> {
-        let mine = self.nodes.iter().filter(|(path, node)| {
+        let owned = self.nodes.iter().filter(|(path, node)| {
             node.stat.ephemeral_owner.0 == session && path.starts_with(prefix)
         });
-        mine.map(|(path, _)| path.clone()).collect()
+        owned.map(|(path, _)| path.clone()).collect()
     }
 
-    pub(super) fn descendants(&self, path: &str) -> Result<i32, ErrorCode> {
+    pub(super) fn descendant_count(&self, path: &str) -> Result<i32, ErrorCode> {
         self.nodes.get(path).ok_or(ErrorCode::NO_NODE)?;
         Ok(i32::try_from(
             self.nodes
@@ -302,7 +306,7 @@ impl Tree {
                 stat,
             }),
             _ => {
-                let children = Some(self.names(path).into_iter().map(Into::into).collect());
+                let children = Some(self.children(path).into_iter().map(Into::into).collect());
                 encoded(&Children2Response { children, stat })
             }
         })
@@ -434,7 +438,7 @@ impl Tree {
                     .get(r.path.or_empty())
                     .ok_or(ErrorCode::NO_NODE)?;
                 Ok(MultiResult::GetChildren(Some(
-                    self.names(r.path.or_empty())
+                    self.children(r.path.or_empty())
                         .into_iter()
                         .map(Into::into)
                         .collect(),

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use super::{Server, failed, reserve_port};
+use super::{Server, error_context, reserve_port};
 use crate::options::Options;
 use crate::proxy::Proxy;
 
@@ -38,7 +38,7 @@ impl Cluster {
         for sid in (1..=size).map(|sid| sid.to_string()) {
             let member = Server::new(options, &directory.join(&sid))?;
             let myid = member.data_dir().join("myid");
-            fs::write(&myid, sid).map_err(failed("write", &myid))?;
+            fs::write(&myid, sid).map_err(error_context("write", &myid))?;
             cluster.members.push(member);
             cluster.peer_addrs.push([reserve_port()?, reserve_port()?]);
         }

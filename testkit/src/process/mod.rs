@@ -30,7 +30,7 @@ pub use nix::sys::signal::Signal;
 pub use self::cluster::Cluster;
 pub use self::signals::{send_signal, unignore_signals};
 use crate::options::Options;
-use crate::ports::lasting_port;
+use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
 use crate::wait::{self, wait_until};
 
@@ -87,7 +87,7 @@ impl Program {
 
 /// A server's directory, port and configuration, and the process that currently runs on them.
 ///
-/// The directory holds `zoo.cfg`, `data/`, and `server.log` with the output of every process so
+/// The directory holds `zoo.cfg`, `data/`, and `server.requests` with the output of every process so
 /// far. Any [`Program`] can run on it. Dropping the value kills the process and keeps the files.
 #[derive(Debug)]
 pub struct Server {
@@ -96,7 +96,7 @@ pub struct Server {
     directory: PathBuf,
     addr: SocketAddr,
     child: Option<Child>,
-    /// Where the latest process's output starts in `server.log`.
+    /// Where the latest process's output starts in `server.requests`.
     log_offset: u64,
 }
 
@@ -114,7 +114,7 @@ impl Server {
             log_offset: 0,
         };
         let data = server.data_dir();
-        fs::create_dir_all(&data).map_err(failed("create", &data))?;
+        fs::create_dir_all(&data).map_err(error_context("create", &data))?;
         Ok(server)
     }
 
@@ -160,7 +160,7 @@ impl Server {
             }
             Program::Apache { java, options } => {
                 let logs = self.data_dir().join("version-2");
-                remove_empty_logs(&logs).map_err(failed("remove empty logs from", &logs))?;
+                remove_empty_logs(&logs).map_err(error_context("remove empty logs from", &logs))?;
                 let config = write_apache_config(&self.directory, self.addr, &self.options)?;
                 let mut command = Command::new(java);
                 command
@@ -182,14 +182,14 @@ impl Server {
         unignore_signals();
         let path = self.directory.join("server.log");
         let log = File::options().create(true).append(true).open(&path);
-        let log = log.map_err(failed("open", &path))?;
-        self.log_offset = log.metadata().map_err(failed("stat", &path))?.len();
+        let log = log.map_err(error_context("open", &path))?;
+        self.log_offset = log.metadata().map_err(error_context("stat", &path))?.len();
         command
             .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed("open", &path))?)
+            .stdout(log.try_clone().map_err(error_context("open", &path))?)
             .stderr(log);
         let child = command.spawn();
-        self.child = Some(child.map_err(failed("spawn", command.get_program().as_ref()))?);
+        self.child = Some(child.map_err(error_context("spawn", command.get_program().as_ref()))?);
         Ok(())
     }
 
@@ -209,7 +209,7 @@ impl Server {
                     "server not serving after {START_TIMEOUT:?}:\n{log}"
                 ));
             }
-            wait::pause();
+            wait::sleep_poll_interval();
         }
         Ok(())
     }
@@ -328,10 +328,10 @@ impl Drop for Server {
 }
 
 fn reserve_port() -> Result<SocketAddr, String> {
-    lasting_port().map_err(|error| format!("failed to reserve a port: {error}"))
+    reserve_loopback_port().map_err(|error| format!("failed to reserve a port: {error}"))
 }
 
-fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> String + 'a {
+fn error_context<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> String + 'a {
     move |error| format!("failed to {action} {}: {error}", path.display())
 }
 
@@ -350,7 +350,7 @@ fn write_config<'a>(
         writeln!(text, "{key}={value}").expect("writing to a String cannot fail");
     }
     let path = directory.join("zoo.cfg");
-    fs::write(&path, text).map_err(failed("write", &path))?;
+    fs::write(&path, text).map_err(error_context("write", &path))?;
     Ok(path)
 }
 

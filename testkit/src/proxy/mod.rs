@@ -7,19 +7,19 @@
 //!
 //! | method | what the client sees |
 //! |---|---|
-//! | [`hold`](Proxy::hold) | one direction stalls; the connection stays open |
-//! | [`silence`](Proxy::silence) | a partition: no bytes, no FIN and no new connection get through |
-//! | [`strand`](Proxy::strand) | open connections stall forever; new ones work |
-//! | [`linger`](Proxy::linger) | nothing, but the server does not see it close |
+//! | [`stall`](Proxy::stall) | one direction stalls; the connection stays open |
+//! | [`blackhole`](Proxy::blackhole) | a partition: no bytes, no FIN and no new connection get through |
+//! | [`stall_open_connections`](Proxy::stall_open_connections) | open connections stall forever; new ones work |
+//! | [`hide_client_close`](Proxy::hide_client_close) | nothing, but the server does not see it close |
 //! | [`delay`](Proxy::delay), [`latency`](Proxy::latency) | bytes arrive late, in order |
-//! | [`cut`](Proxy::cut), [`reset`](Proxy::reset) | every connection closes, with FIN or RST |
-//! | [`cut_after`](Proxy::cut_after) | the connection closes at a given byte |
-//! | [`cut_after_frames`](Proxy::cut_after_frames) | it closes after some replies and events |
-//! | [`cut_at_request`](Proxy::cut_at_request) | it closes before or after a request is applied |
-//! | [`swallow_reply`](Proxy::swallow_reply) | a request is applied and its reply is lost |
-//! | [`pretend_read_only`](Proxy::pretend_read_only) | a server in read-only mode |
-//! | [`pretend_old`](Proxy::pretend_old) | a server older than 3.6, without persistent watches |
-//! | [`grant`](Proxy::grant) | a server that negotiates a different session timeout |
+//! | [`disconnect_all`](Proxy::disconnect_all), [`reset_all`](Proxy::reset_all) | every connection closes, with FIN or RST |
+//! | [`disconnect_after_bytes`](Proxy::disconnect_after_bytes) | the connection closes at a given byte |
+//! | [`disconnect_after_frames`](Proxy::disconnect_after_frames) | it closes after some replies and events |
+//! | [`disconnect_at_request`](Proxy::disconnect_at_request) | it closes before or after a request is applied |
+//! | [`drop_next_reply`](Proxy::drop_next_reply) | a request is applied and its reply is lost |
+//! | [`emulate_read_only`](Proxy::emulate_read_only) | a server in read-only mode |
+//! | [`emulate_pre_3_6`](Proxy::emulate_pre_3_6) | a server older than 3.6, without persistent watches |
+//! | [`override_session_timeout`](Proxy::override_session_timeout) | a server that negotiates a different session timeout |
 //! | [`refuse`](Proxy::refuse) | connections are accepted and closed at once |
 
 mod relay;
@@ -55,9 +55,9 @@ pub enum Direction {
     ToClient,
 }
 
-/// Whether the request that triggers [`Proxy::cut_at_request`] reaches the server.
+/// Whether the request that triggers [`Proxy::disconnect_at_request`] reaches the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum RequestFate {
     /// The connection closes before the request is forwarded.
     Withheld,
     /// The request is applied, and the connection closes in place of the reply.
@@ -102,19 +102,19 @@ impl fmt::Debug for Upstream {
 struct Control {
     upstream: Upstream,
     upstream_grace: Duration,
-    held: [bool; 2],
-    silent: bool,
+    stalled: [bool; 2],
+    blackholed: bool,
     delay: [Duration; 2],
     /// Incrementing this closes all open connections.
     generation: u64,
     reset: bool,
     refuse: bool,
     read_only: bool,
-    old: bool,
-    linger: bool,
-    granted: Option<Duration>,
+    pre_3_6: bool,
+    hide_client_close: bool,
+    session_timeout: Option<Duration>,
     /// Connections up to this number forward nothing.
-    stranded: usize,
+    stalled_up_to: usize,
 }
 
 /// One-shot faults, and counters.
@@ -122,9 +122,9 @@ struct Control {
 struct Faults {
     bytes_left: [Option<usize>; 2],
     frames_left: Option<usize>,
-    swallow: Vec<(OpCode, bool)>,
-    cut_at: Vec<(OpCode, usize, Reach)>,
-    hold_at: Vec<OpCode>,
+    drop_replies: Vec<(OpCode, bool)>,
+    disconnect_at: Vec<(OpCode, usize, RequestFate)>,
+    stall_at: Vec<OpCode>,
     accepted: usize,
     open: usize,
     requests: Vec<OpCode>,
@@ -154,11 +154,11 @@ impl Proxy {
         Self::listen(Shared::new(Upstream::Tcp(upstream), false)).await
     }
 
-    /// Creates a proxy without sockets, which works on tokio's paused clock. `dial` opens a
+    /// Creates a proxy without sockets, which works on tokio's paused clock. `connect` opens a
     /// connection to the server, and clients call [`connect`](Self::connect).
-    pub fn in_memory(dial: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Self {
+    pub fn in_memory(connect: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Self {
         Self(Arc::new(Handle {
-            shared: Shared::new(Upstream::Memory(Arc::new(dial)), true),
+            shared: Shared::new(Upstream::Memory(Arc::new(connect)), true),
             listener: None,
         }))
     }
@@ -182,12 +182,12 @@ impl Proxy {
         Ok(Self(Arc::new(Handle { shared, listener })))
     }
 
-    /// Opens an in-memory connection through the proxy. Waits while it is [silent](Self::silence).
+    /// Opens an in-memory connection through the proxy. Waits while it is [silent](Self::blackhole).
     ///
     /// # Cancellation
     /// Cancel safe.
     pub async fn connect(&self) -> DuplexStream {
-        self.0.shared.wait_for(|control| !control.silent).await;
+        self.0.shared.wait_for(|control| !control.blackholed).await;
         let (client, relayed) = tokio::io::duplex(DUPLEX_BYTES);
         self.0.shared.accept(relayed);
         client
@@ -224,13 +224,13 @@ impl Proxy {
     }
 
     /// Stalls one direction, or resumes it and forwards what was waiting.
-    pub fn hold(&self, direction: Direction, held: bool) {
-        self.set(|control| control.held[direction as usize] = held);
+    pub fn stall(&self, direction: Direction, stalled: bool) {
+        self.set(|control| control.stalled[direction as usize] = stalled);
     }
 
     /// Stalls both directions and new connections, or resumes them.
-    pub fn silence(&self, silent: bool) {
-        self.set(|control| control.silent = silent);
+    pub fn blackhole(&self, blackholed: bool) {
+        self.set(|control| control.blackholed = blackholed);
     }
 
     /// Sets the latency of one direction.
@@ -244,24 +244,24 @@ impl Proxy {
     }
 
     /// Stalls the open connections forever, like a firewall that has lost their state.
-    pub fn strand(&self) {
+    pub fn stall_open_connections(&self) {
         let accepted = self.accepted();
-        self.set(|control| control.stranded = accepted);
+        self.set(|control| control.stalled_up_to = accepted);
     }
 
     /// Hides from the server that a client has closed: its replies are discarded until it closes
     /// the connection itself.
-    pub fn linger(&self) {
-        self.set(|control| control.linger = true);
+    pub fn hide_client_close(&self) {
+        self.set(|control| control.hide_client_close = true);
     }
 
     /// Closes every connection with a FIN to both ends.
-    pub fn cut(&self) {
+    pub fn disconnect_all(&self) {
         self.0.shared.close_all(false);
     }
 
-    /// Closes every connection with a RST to both ends. In memory, this equals [`cut`](Self::cut).
-    pub fn reset(&self) {
+    /// Closes every connection with a RST to both ends. In memory, this equals [`disconnect_all`](Self::disconnect_all).
+    pub fn reset_all(&self) {
         self.0.shared.close_all(true);
     }
 
@@ -278,45 +278,45 @@ impl Proxy {
 
     /// Sets whether new connections see a read-only server, which rejects writes with
     /// `NotReadOnly`.
-    pub fn pretend_read_only(&self, read_only: bool) {
+    pub fn emulate_read_only(&self, read_only: bool) {
         self.set(|control| control.read_only = read_only);
     }
 
     /// Sets whether the opcodes added in ZooKeeper 3.6 reach the server as unknown ones.
-    pub fn pretend_old(&self, old: bool) {
-        self.set(|control| control.old = old);
+    pub fn emulate_pre_3_6(&self, pre_3_6: bool) {
+        self.set(|control| control.pre_3_6 = pre_3_6);
     }
 
     /// Replaces the session timeout in connect requests.
-    pub fn grant(&self, timeout: Duration) {
-        self.set(|control| control.granted = Some(timeout));
+    pub fn override_session_timeout(&self, timeout: Duration) {
+        self.set(|control| control.session_timeout = Some(timeout));
     }
 
     /// Forwards `bytes` more bytes in one direction, and closes the connection at the next one.
-    pub fn cut_after(&self, direction: Direction, bytes: usize) {
+    pub fn disconnect_after_bytes(&self, direction: Direction, bytes: usize) {
         self.faults().bytes_left[direction as usize] = Some(bytes);
     }
 
     /// Forwards `frames` more frames to the client, and closes the connection at the next one.
-    pub fn cut_after_frames(&self, frames: usize) {
+    pub fn disconnect_after_frames(&self, frames: usize) {
         self.faults().frames_left = Some(frames);
     }
 
     /// Closes the connection at the `nth` request with this opcode; 1 is the next one.
-    pub fn cut_at_request(&self, op: OpCode, nth: usize, reach: Reach) {
-        self.faults().cut_at.push((op, nth, reach));
+    pub fn disconnect_at_request(&self, op: OpCode, nth: usize, fate: RequestFate) {
+        self.faults().disconnect_at.push((op, nth, fate));
     }
 
-    /// [Holds](Self::hold) the direction to the server just before the next request with one of
+    /// [Holds](Self::stall) the direction to the server just before the next request with one of
     /// these opcodes, so that the test does not race it.
-    pub fn hold_at_request(&self, ops: &[OpCode]) {
-        self.faults().hold_at = ops.to_vec();
+    pub fn stall_at_request(&self, ops: &[OpCode]) {
+        self.faults().stall_at = ops.to_vec();
     }
 
-    /// Drops the reply to the next request with this opcode. With `then_cut`, also closes the
+    /// Drops the reply to the next request with this opcode. With `then_disconnect`, also closes the
     /// connection.
-    pub fn swallow_reply(&self, op: OpCode, then_cut: bool) {
-        self.faults().swallow.push((op, then_cut));
+    pub fn drop_next_reply(&self, op: OpCode, then_disconnect: bool) {
+        self.faults().drop_replies.push((op, then_disconnect));
     }
 
     /// Returns the number of connections accepted so far.
@@ -343,19 +343,19 @@ impl Proxy {
             let mut faults = self.faults();
             faults.bytes_left = [None; 2];
             faults.frames_left = None;
-            faults.swallow.clear();
-            faults.cut_at.clear();
-            faults.hold_at.clear();
+            faults.drop_replies.clear();
+            faults.disconnect_at.clear();
+            faults.stall_at.clear();
         }
         self.set(|control| {
-            control.held = [false; 2];
-            control.silent = false;
+            control.stalled = [false; 2];
+            control.blackholed = false;
             control.delay = [Duration::ZERO; 2];
             control.refuse = false;
             control.read_only = false;
-            control.old = false;
-            control.linger = false;
-            control.granted = None;
+            control.pre_3_6 = false;
+            control.hide_client_close = false;
+            control.session_timeout = None;
         });
     }
 }
@@ -376,17 +376,17 @@ impl Shared {
             control: watch::Sender::new(Control {
                 upstream,
                 upstream_grace: Duration::ZERO,
-                held: [false; 2],
-                silent: false,
+                stalled: [false; 2],
+                blackholed: false,
                 delay: [Duration::ZERO; 2],
                 generation: 0,
                 reset: false,
                 refuse: false,
                 read_only: false,
-                old: false,
-                linger: false,
-                granted: None,
-                stranded: 0,
+                pre_3_6: false,
+                hide_client_close: false,
+                session_timeout: None,
+                stalled_up_to: 0,
             }),
             faults: Mutex::default(),
         })
@@ -423,10 +423,12 @@ impl Shared {
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             let connection = Connection::new(&shared, number, &control);
-            let is_cut = |now: &Control| now.generation != control.generation;
-            shared.wait_for(|now| !now.silent || is_cut(now)).await;
+            let is_closed = |now: &Control| now.generation != control.generation;
+            shared
+                .wait_for(|now| !now.blackholed || is_closed(now))
+                .await;
             match &control.upstream {
-                Upstream::Memory(dial) => connection.relay(client, dial()).await,
+                Upstream::Memory(connect) => connection.relay(client, connect()).await,
                 // If the server is down, the client sees its connection close.
                 Upstream::Tcp(addr) => {
                     if let Ok(server) = connect_within(*addr, control.upstream_grace).await

@@ -14,7 +14,7 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, Xid};
 
-use super::{Control, Direction, HEARTBEAT, Reach, Shared};
+use super::{Control, Direction, HEARTBEAT, RequestFate, Shared};
 use crate::raw::{self, Body};
 
 /// Larger than any frame in a test, and smaller than any four-letter word read as a length.
@@ -95,14 +95,14 @@ impl<'a> Connection<'a> {
     pub(super) async fn relay(&self, mut client: impl Stream, mut server: impl Stream) {
         let (from_client, to_client) = tokio::io::split(&mut client);
         let (from_server, to_server) = tokio::io::split(&mut server);
-        let is_cut = |now: &Control| now.generation != self.generation;
-        let was_cut = tokio::select! {
+        let is_closed = |now: &Control| now.generation != self.generation;
+        let was_closed = tokio::select! {
             biased;
-            () = self.shared.wait_for(is_cut) => true,
+            () = self.shared.wait_for(is_closed) => true,
             () = self.pump(Direction::ToServer, from_client, to_server) => false,
             () = self.pump(Direction::ToClient, from_server, to_client) => false,
         };
-        if was_cut && self.shared.control.borrow().reset {
+        if was_closed && self.shared.control.borrow().reset {
             client.reset_on_drop();
             server.reset_on_drop();
         }
@@ -146,9 +146,9 @@ impl<'a> Connection<'a> {
         let (mut framed, mut is_handshake) = (self.shared.framed, true);
         let mut buffer = BytesMut::new();
         while let Some((sent, chunk)) = chunks.recv().await {
-            let linger = self.shared.control.borrow().linger;
+            let hide_client_close = self.shared.control.borrow().hide_client_close;
             if chunk.is_empty() {
-                if linger && direction == Direction::ToServer {
+                if hide_client_close && direction == Direction::ToServer {
                     return std::future::pending().await;
                 }
                 return self.wait_for_arrival(direction, sent).await;
@@ -172,7 +172,7 @@ impl<'a> Connection<'a> {
                 };
                 self.wait_for_arrival(direction, sent).await;
                 let allowed = self.spend_budget(direction, bytes.len());
-                if to.write_all(&bytes[..allowed]).await.is_err() && !linger {
+                if to.write_all(&bytes[..allowed]).await.is_err() && !hide_client_close {
                     // The receiver has closed. The other direction ends the connection, after
                     // forwarding what the receiver sent last.
                     return std::future::pending().await;
@@ -190,7 +190,9 @@ impl<'a> Connection<'a> {
         if !delay.is_zero() {
             tokio::time::sleep_until(sent + delay).await;
         }
-        let is_open = |now: &Control| !now.silent && !now.held[side] && self.number > now.stranded;
+        let is_open = |now: &Control| {
+            !now.blackholed && !now.stalled[side] && self.number > now.stalled_up_to
+        };
         self.shared.wait_for(is_open).await;
     }
 
@@ -225,9 +227,9 @@ impl<'a> Connection<'a> {
     }
 
     fn on_connect_request(&self, frame: &Bytes) -> Option<Verdict> {
-        let granted = self.shared.control.borrow().granted?;
+        let timeout = self.shared.control.borrow().session_timeout?;
         let mut request = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")).ok()?;
-        request.timeout = i32::try_from(granted.as_millis()).expect("a valid session timeout");
+        request.timeout = i32::try_from(timeout.as_millis()).expect("a valid session timeout");
         Some(Verdict::Forward(raw::frame(&request)))
     }
 
@@ -248,38 +250,43 @@ impl<'a> Connection<'a> {
         let op = if is_heartbeat { HEARTBEAT } else { op };
         let mut faults = self.shared.faults();
         faults.requests.push(op);
-        if faults.hold_at.contains(&op) {
-            faults.hold_at.clear();
-            let hold = |control: &mut Control| control.held[Direction::ToServer as usize] = true;
-            self.shared.control.send_modify(hold);
+        if faults.stall_at.contains(&op) {
+            faults.stall_at.clear();
+            let stall =
+                |control: &mut Control| control.stalled[Direction::ToServer as usize] = true;
+            self.shared.control.send_modify(stall);
         }
-        if let Some(at) = faults.swallow.iter().position(|(other, _)| *other == op) {
-            let fault = match faults.swallow.remove(at) {
+        if let Some(index) = faults
+            .drop_replies
+            .iter()
+            .position(|(other, _)| *other == op)
+        {
+            let fault = match faults.drop_replies.remove(index) {
                 (_, true) => ReplyFault::Close,
                 (_, false) => ReplyFault::Drop,
             };
             self.reply_faults().push((xid, fault));
         }
-        let mut due = None;
-        for (at, (other, nth, _)) in faults.cut_at.iter_mut().enumerate() {
+        let mut triggered = None;
+        for (index, (other, nth, _)) in faults.disconnect_at.iter_mut().enumerate() {
             if *other == op {
                 *nth = nth.saturating_sub(1);
                 if *nth == 0 {
-                    due = Some(at);
+                    triggered = Some(index);
                 }
             }
         }
-        match due.map(|at| faults.cut_at.remove(at).2) {
-            Some(Reach::Withheld) => return Some(Verdict::Close),
+        match triggered.map(|index| faults.disconnect_at.remove(index).2) {
+            Some(RequestFate::Withheld) => return Some(Verdict::Close),
             // Only the reply proves that the server has applied the request, so close there.
-            Some(Reach::Delivered) => self.reply_faults().push((xid, ReplyFault::Close)),
+            Some(RequestFate::Delivered) => self.reply_faults().push((xid, ReplyFault::Close)),
             None => {}
         }
         let replacement = if self.read_only && WRITES.contains(&op) {
             // A harmless read keeps the write's place in the reply order.
             self.reply_faults().push((xid, ReplyFault::NotReadOnly));
             raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
-        } else if self.shared.control.borrow().old && ADDED_IN_3_6.contains(&op) {
+        } else if self.shared.control.borrow().pre_3_6 && ADDED_IN_3_6.contains(&op) {
             raw::request(xid, UNKNOWN_OP, &Body(reader.rest()))
         } else {
             return None;
@@ -290,8 +297,8 @@ impl<'a> Connection<'a> {
     fn on_reply(&self, frame: &Bytes) -> Option<Verdict> {
         let mut header = ReplyHeader::decode(&mut Reader::new(frame, "ReplyHeader")).ok()?;
         let mut faults = self.reply_faults();
-        let at = faults.iter().position(|(xid, _)| *xid == header.xid)?;
-        Some(match faults.remove(at).1 {
+        let index = faults.iter().position(|(xid, _)| *xid == header.xid)?;
+        Some(match faults.remove(index).1 {
             ReplyFault::Drop => Verdict::Drop,
             ReplyFault::Close => Verdict::Close,
             ReplyFault::NotReadOnly => {

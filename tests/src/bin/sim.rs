@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
-use tests::ensemble::bugs::Bug;
-use tests::ensemble::crash_points::{STORIES, Story, try_all};
-use tests::ensemble::run::{FAILED_ONCE, Summary, run, tell};
+use tests::sim::bugs::Bug;
+use tests::sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
+use tests::sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 
 /// Lines of a transcript that are printed.
-const LINES: usize = 100;
+const TRANSCRIPT_TAIL_LINES: usize = 100;
 
 /// Runs simulated ensembles: whole servers with clients, faults and disks, in one thread each.
 ///
 /// A run depends on nothing but its seed. The first one that fails is named, with what did not hold and what happened just before.
 #[derive(Debug, Parser)]
 #[command(max_term_width = 120)]
-struct Arguments {
+struct Args {
     /// So many runs [default: 1, or as many as there is time for]
     #[arg(long)]
     seeds: Option<u64>,
@@ -30,8 +30,8 @@ struct Arguments {
     /// No new run after that time
     #[arg(long)]
     minutes: Option<u64>,
-    /// With a fault put back that servers have had; `all` says how many seeds each one takes
-    #[arg(long, value_name = "NAME", value_parser = bugs())]
+    /// With a fault put back that servers have had; `summary` says how many seeds each one takes
+    #[arg(long, value_name = "NAME", value_parser = bug_names())]
     bug: Option<String>,
     /// Writes down everything that happens in the run that fails, or in the first one if none does
     #[arg(long, value_name = "FILE")]
@@ -43,109 +43,118 @@ struct Arguments {
     crash_points: Option<String>,
 }
 
-fn bugs() -> PossibleValuesParser {
+fn bug_names() -> PossibleValuesParser {
     let names = Bug::ALL.iter().map(|(name, _)| *name);
     PossibleValuesParser::new(names.chain(["all"]))
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let transcript = arguments.transcript.as_deref();
-    if let Some(text) = &arguments.crash_points {
-        let seed = arguments.seed.unwrap_or(7);
-        let stories: Vec<_> = STORIES.iter().filter(|it| it.name.contains(text)).collect();
-        if stories.is_empty() {
+    let args = Args::parse();
+    let transcript = args.transcript.as_deref();
+    if let Some(text) = &args.crash_points {
+        let seed = args.seed.unwrap_or(7);
+        let cases: Vec<_> = CRASH_CASES
+            .iter()
+            .filter(|case| case.name.contains(text))
+            .collect();
+        if cases.is_empty() {
             eprintln!("no story has {text:?} in its name");
             return ExitCode::FAILURE;
         }
-        return match &arguments.bug {
-            None => try_crash_points(&stories, seed, transcript),
-            Some(name) => find_bugs_by_crashes(name, &stories, seed),
+        return match &args.bug {
+            None => run_crash_points(&cases, seed, transcript),
+            Some(name) => find_bugs_at_crash_points(name, &cases, seed),
         };
     }
-    let first = arguments.seed.unwrap_or(0);
-    let minutes = arguments.minutes;
-    let usual = if minutes.is_some() {
-        u64::MAX - first
+    let first_seed = args.seed.unwrap_or(0);
+    let minutes = args.minutes;
+    let default_seeds = if minutes.is_some() {
+        u64::MAX - first_seed
     } else {
         1
     };
-    let seeds = arguments.seeds.unwrap_or(usual);
-    let end = minutes.map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
-    match arguments.bug.as_deref() {
+    let seeds = args.seeds.unwrap_or(default_seeds);
+    let deadline = minutes.map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
+    match args.bug.as_deref() {
         None => {
-            let known = if arguments.seed.is_none() {
-                FAILED_ONCE
+            let known_seeds = if args.seed.is_none() {
+                REGRESSION_SEEDS
             } else {
                 &[]
             };
-            let search = Search {
-                known,
-                first,
+            let search = SeedSearch {
+                known_seeds,
+                first_seed,
                 seeds,
-                end,
+                deadline,
                 bug: None,
             };
             match search.run() {
-                Ok(all) => {
+                Ok(summary) => {
                     if let Some(file) = transcript {
-                        write(file, &tell(first, None));
+                        write_transcript(file, &run_traced(first_seed, None));
                     }
                     println!(
                         "{} runs: {} answers, {} faults, {} times another leader",
-                        all.runs, all.answers, all.faults, all.leaders
+                        summary.runs, summary.replies, summary.faults, summary.leader_changes
                     );
                     ExitCode::SUCCESS
                 }
                 Err(failed) => {
-                    explain(failed.seed, None, &failed.wrong, transcript);
+                    report_failure(failed.seed, None, &failed.error, transcript);
                     ExitCode::FAILURE
                 }
             }
         }
-        Some(name) => find_bugs(name, first, seeds, end, transcript),
+        Some(name) => find_bugs(name, first_seed, seeds, deadline, transcript),
     }
 }
 
 /// Looks for faults that are put back. Fails if one is not found.
 fn find_bugs(
     name: &str,
-    first: u64,
+    first_seed: u64,
     seeds: u64,
-    end: Option<Instant>,
+    deadline: Option<Instant>,
     transcript: Option<&Path>,
 ) -> ExitCode {
     // What they are found by are often assertions, which say enough by themselves.
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
-    for (its, bug) in Bug::ALL {
-        if name != "all" && name != its {
+    for (bug_name, bug) in Bug::ALL {
+        if name != "all" && name != bug_name {
             continue;
         }
-        let search = Search {
-            known: &[],
-            first,
+        let search = SeedSearch {
+            known_seeds: &[],
+            first_seed,
             seeds,
-            end,
+            deadline,
             bug: Some(bug),
         };
         match search.run() {
             Ok(Summary {
-                runs, occasions, ..
+                runs,
+                bug_triggers: triggered,
+                ..
             }) => {
-                println!("{its}: not found in {runs} runs, of which {occasions} had an occasion");
+                println!(
+                    "{bug_name}: not found in {runs} runs, of which {triggered} had an occasion"
+                );
                 all_found = false;
             }
-            Err(Failed {
-                at,
-                all,
+            Err(FailedRun {
+                index,
+                summary,
                 seed,
-                wrong,
+                error,
             }) => {
-                let (run, occasions) = (at + 1, all.occasions);
-                println!("{its}: found in run {run}, after {occasions} with an occasion: {wrong}");
-                if name == its {
-                    explain(seed, Some(bug), &wrong, transcript);
+                let (run, triggered) = (index + 1, summary.bug_triggers);
+                println!(
+                    "{bug_name}: found in run {run}, after {triggered} with an occasion: {error}"
+                );
+                if name == bug_name {
+                    report_failure(seed, Some(bug), &error, transcript);
                 }
             }
         }
@@ -158,42 +167,42 @@ fn find_bugs(
 }
 
 /// Tries all steps of these stories.
-fn try_crash_points(stories: &[&Story], seed: u64, transcript: Option<&Path>) -> ExitCode {
+fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) -> ExitCode {
     let failed = Mutex::new(None);
-    on_all_cores(stories, |story| match try_all(story, seed, None) {
-        Ok(steps) => println!("{steps:>4} ends: {}", story.name),
-        Err(wrong) => {
-            let last = wrong.lines().last().unwrap_or_default();
-            println!("FAILED: {}: {last}", story.name);
-            *failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(wrong);
+    on_all_cores(cases, |case| match run_all_crash_points(case, seed, None) {
+        Ok(steps) => println!("{steps:>4} ends: {}", case.name),
+        Err(error) => {
+            let last = error.lines().last().unwrap_or_default();
+            println!("FAILED: {}: {last}", case.name);
+            *failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
         }
     });
-    let Some(wrong) = failed.into_inner().unwrap_or_else(PoisonError::into_inner) else {
+    let Some(error) = failed.into_inner().unwrap_or_else(PoisonError::into_inner) else {
         return ExitCode::SUCCESS;
     };
-    let lines: Vec<_> = wrong.lines().map(str::to_owned).collect();
-    show(&lines, transcript);
+    let lines: Vec<_> = error.lines().map(str::to_owned).collect();
+    print_transcript(&lines, transcript);
     ExitCode::FAILURE
 }
 
 /// Says which faults that are put back are found by which of these stories. Fails if one is not found.
-fn find_bugs_by_crashes(name: &str, stories: &[&Story], seed: u64) -> ExitCode {
+fn find_bugs_at_crash_points(name: &str, cases: &[&CrashCase], seed: u64) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
-    for (its, bug) in Bug::ALL {
-        if name != "all" && name != its {
+    for (bug_name, bug) in Bug::ALL {
+        if name != "all" && name != bug_name {
             continue;
         }
         let is_found = AtomicBool::new(false);
-        on_all_cores(stories, |story| {
-            if let Err(wrong) = try_all(story, seed, Some(bug)) {
+        on_all_cores(cases, |case| {
+            if let Err(error) = run_all_crash_points(case, seed, Some(bug)) {
                 is_found.store(true, Ordering::Relaxed);
-                let last = wrong.lines().last().unwrap_or_default();
-                println!("{its}: found when {}: {last}", story.name);
+                let last = error.lines().last().unwrap_or_default();
+                println!("{bug_name}: found when {}: {last}", case.name);
             }
         });
         if !is_found.into_inner() {
-            println!("{its}: not found");
+            println!("{bug_name}: not found");
             all_found = false;
         }
     }
@@ -204,13 +213,13 @@ fn find_bugs_by_crashes(name: &str, stories: &[&Story], seed: u64) -> ExitCode {
     }
 }
 
-fn on_all_cores(stories: &[&Story], work: impl Fn(&Story) + Sync) {
+fn on_all_cores(cases: &[&CrashCase], work: impl Fn(&CrashCase) + Sync) {
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..cores() {
             scope.spawn(|| {
-                while let Some(story) = stories.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    work(story);
+                while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    work(case);
                 }
             });
         }
@@ -222,27 +231,27 @@ fn cores() -> usize {
 }
 
 /// Prints the end of what has happened, and writes all of it down if somebody wants that.
-fn show(lines: &[String], transcript: Option<&Path>) {
-    for line in &lines[lines.len().saturating_sub(LINES)..] {
+fn print_transcript(lines: &[String], transcript: Option<&Path>) {
+    for line in &lines[lines.len().saturating_sub(TRANSCRIPT_TAIL_LINES)..] {
         eprintln!("{line}");
     }
     match transcript {
-        Some(file) => write(file, lines),
+        Some(file) => write_transcript(file, lines),
         None => eprintln!("--transcript FILE writes all of it down"),
     }
 }
 
 /// Runs a seed again, and says what happened before it failed.
-fn explain(seed: u64, bug: Option<Bug>, wrong: &str, transcript: Option<&Path>) {
-    let lines = tell(seed, bug);
+fn report_failure(seed: u64, bug: Option<Bug>, error: &str, transcript: Option<&Path>) {
+    let lines = run_traced(seed, bug);
     // Runs are the same each time. If not, that is the first thing to look at.
-    if lines.last().is_none_or(|last| last != wrong) {
-        eprintln!("the first time it was: {wrong}");
+    if lines.last().is_none_or(|last| last != error) {
+        eprintln!("the first time it was: {error}");
     }
-    show(&lines, transcript);
+    print_transcript(&lines, transcript);
 }
 
-fn write(file: &Path, lines: &[String]) {
+fn write_transcript(file: &Path, lines: &[String]) {
     match std::fs::write(file, lines.join("\n") + "\n") {
         Ok(()) => eprintln!("{} lines are in {}", lines.len(), file.display()),
         Err(error) => eprintln!("{} cannot be written: {error}", file.display()),
@@ -250,53 +259,56 @@ fn write(file: &Path, lines: &[String]) {
 }
 
 /// Which runs to do.
-struct Search<'a> {
+struct SeedSearch<'a> {
     /// They come first.
-    known: &'a [u64],
+    known_seeds: &'a [u64],
     /// Then as many as this, from this one on.
-    first: u64,
+    first_seed: u64,
     seeds: u64,
-    end: Option<Instant>,
+    deadline: Option<Instant>,
     bug: Option<Bug>,
 }
 
 /// The first run that has failed.
-struct Failed {
+struct FailedRun {
     /// How many come before it.
-    at: u64,
+    index: u64,
     seed: u64,
-    wrong: String,
+    error: String,
     /// All that were done.
-    all: Summary,
+    summary: Summary,
 }
 
-impl Search<'_> {
-    fn seed(&self, at: u64) -> Option<u64> {
-        let known = self.known.len() as u64;
-        match at.checked_sub(known) {
-            None => self.known.get(usize::try_from(at).ok()?).copied(),
-            Some(at) => (at < self.seeds).then(|| self.first + at),
+impl SeedSearch<'_> {
+    fn seed(&self, index: u64) -> Option<u64> {
+        let known_seeds = self.known_seeds.len() as u64;
+        match index.checked_sub(known_seeds) {
+            None => self.known_seeds.get(usize::try_from(index).ok()?).copied(),
+            Some(index) => (index < self.seeds).then(|| self.first_seed + index),
         }
     }
 
     /// Runs seeds on all cores until one fails.
-    fn run(&self) -> Result<Summary, Failed> {
+    fn run(&self) -> Result<Summary, FailedRun> {
         let next = AtomicU64::new(0);
-        let found = Mutex::new((Summary::default(), None::<(u64, u64, String)>));
-        let lock = || found.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = Mutex::new((Summary::default(), None::<(u64, u64, String)>));
+        let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
         let work = || {
-            while self.end.is_none_or(|end| Instant::now() < end) {
-                let at = next.fetch_add(1, Ordering::Relaxed);
-                let Some(seed) = self.seed(at).filter(|_| lock().1.is_none()) else {
+            while self
+                .deadline
+                .is_none_or(|deadline| Instant::now() < deadline)
+            {
+                let index = next.fetch_add(1, Ordering::Relaxed);
+                let Some(seed) = self.seed(index).filter(|_| lock().1.is_none()) else {
                     return;
                 };
-                let (more, done) = run(seed, self.bug);
-                let (all, failed) = &mut *lock();
-                all.add(more);
-                if let Err(wrong) = done
-                    && failed.as_ref().is_none_or(|(other, ..)| at < *other)
+                let (run_summary, result) = run(seed, self.bug);
+                let (summary, failed) = &mut *lock();
+                summary.add(run_summary);
+                if let Err(error) = result
+                    && failed.as_ref().is_none_or(|(other, ..)| index < *other)
                 {
-                    *failed = Some((at, seed, wrong));
+                    *failed = Some((index, seed, error));
                 }
             }
         };
@@ -305,15 +317,15 @@ impl Search<'_> {
                 scope.spawn(work);
             }
         });
-        let (all, failed) = found.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (summary, failed) = state.into_inner().unwrap_or_else(PoisonError::into_inner);
         match failed {
-            Some((at, seed, wrong)) => Err(Failed {
-                at,
+            Some((index, seed, error)) => Err(FailedRun {
+                index,
                 seed,
-                wrong,
-                all,
+                error,
+                summary,
             }),
-            None => Ok(all),
+            None => Ok(summary),
         }
     }
 }

@@ -15,23 +15,23 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Stat, Xid, Zxid};
 
-use super::step::{Op, Pass, Seen, Step};
-use super::{Peer, Rules};
-use testkit::many_servers::ManyServers;
+use super::step::{Op, PasswordKind, SeenZxid, Step};
+use super::{ApacheVersion, Rules};
 use testkit::raw::{self, Body, RawConnection, Received};
-use testkit::wait::PATIENCE;
+use testkit::server_launcher::ServerLauncher;
+use testkit::wait::WAIT_TIMEOUT;
 
 /// The timeout of a session that a client opens because it has none.
-const USUAL_TIMEOUT: i32 = 800_000;
+const DEFAULT_SESSION_TIMEOUT_MS: i32 = 800_000;
 
 /// What all clients saw, step by step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct Trace {
     /// For each step, what came to each client, client by client. Shorter than the history when the server fell silent.
-    pub steps: Vec<Vec<Sight>>,
+    pub steps: Vec<Vec<Observation>>,
 }
 
-impl Record {
+impl Trace {
     /// The record from one step on.
     #[must_use]
     pub fn tail(&self, step: usize) -> Self {
@@ -44,36 +44,42 @@ impl Record {
     #[must_use]
     pub fn tally(&self) -> String {
         let mut replies: BTreeMap<String, BTreeMap<String, usize>> = BTreeMap::new();
-        for sight in self.steps.iter().flatten() {
-            let (what, how) = match &sight.what {
-                What::Reply { op, err, body, .. } => {
+        for observation in self.steps.iter().flatten() {
+            let (label, outcome) = match &observation.observed {
+                Observed::Reply { op, err, body, .. } => {
                     let name = op.name();
-                    let mut how = err.name().map_or_else(|| err.0.to_string(), str::to_owned);
+                    let mut outcome = err.name().map_or_else(|| err.0.to_string(), str::to_owned);
                     if *op == OpCode::MULTI && body.contains("Error(") {
-                        "rolled back".clone_into(&mut how);
+                        "rolled back".clone_into(&mut outcome);
                     }
                     (
                         name.map_or_else(|| format!("opcode {}", op.0), str::to_owned),
-                        how,
+                        outcome,
                     )
                 }
-                What::Event { kind, .. } => ("event".to_owned(), kind.to_string()),
-                What::Connected { session: 0, .. } => ("connect".to_owned(), "refused".to_owned()),
-                What::Connected { .. } => ("connect".to_owned(), "OK".to_owned()),
-                What::TurnedAway => ("connect".to_owned(), "turned away".to_owned()),
-                What::Pong { .. } => continue,
-                What::Odd(_) => ("odd".to_owned(), String::new()),
-                What::Closed => ("closed".to_owned(), String::new()),
-                What::Silence => ("silence".to_owned(), String::new()),
+                Observed::Event { kind, .. } => ("event".to_owned(), kind.to_string()),
+                Observed::Connected { session: 0, .. } => {
+                    ("connect".to_owned(), "refused".to_owned())
+                }
+                Observed::Connected { .. } => ("connect".to_owned(), "OK".to_owned()),
+                Observed::Rejected => ("connect".to_owned(), "turned away".to_owned()),
+                Observed::Pong { .. } => continue,
+                Observed::Unexpected(_) => ("odd".to_owned(), String::new()),
+                Observed::Closed => ("closed".to_owned(), String::new()),
+                Observed::TimedOut => ("silence".to_owned(), String::new()),
             };
-            *replies.entry(what).or_default().entry(how).or_default() += 1;
+            *replies
+                .entry(label)
+                .or_default()
+                .entry(outcome)
+                .or_default() += 1;
         }
-        let lines = replies.iter().map(|(what, how)| {
-            let how: Vec<_> = how
+        let lines = replies.iter().map(|(label, outcomes)| {
+            let outcomes: Vec<_> = outcomes
                 .iter()
-                .map(|(how, count)| format!("{how} {count}"))
+                .map(|(outcome, count)| format!("{outcome} {count}"))
                 .collect();
-            format!("  {what}: {}", how.join(", "))
+            format!("  {label}: {}", outcomes.join(", "))
         });
         lines.collect::<Vec<_>>().join("\n")
     }
@@ -81,16 +87,16 @@ impl Record {
 
 /// One thing that came to one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sight {
+pub struct Observation {
     /// Which client.
     pub client: usize,
     /// What came.
-    pub what: What,
+    pub observed: Observed,
 }
 
 /// What can come to a client.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum What {
+pub enum Observed {
     /// An answer to a connect request, with the session's number.
     Connected {
         /// Sessions are numbered in order of creation; 0 is none.
@@ -101,7 +107,7 @@ pub enum What {
         read_only: Option<bool>,
     },
     /// The connect request was answered by closing.
-    TurnedAway,
+    Rejected,
     /// A reply.
     Reply {
         /// The request's number.
@@ -132,16 +138,16 @@ pub enum What {
         zxid: i64,
     },
     /// A frame that was not expected, or cannot be read.
-    Odd(String),
+    Unexpected(String),
     /// The server closed the connection.
     Closed,
     /// The server should have said something and did not.
-    Silence,
+    TimedOut,
 }
 
-impl What {
+impl Observed {
     /// Whether the server closes the connection behind this reply.
-    fn ends_the_connection(&self) -> bool {
+    fn closes_connection(&self) -> bool {
         match self {
             Self::Reply { op, err, zxid, .. } => match *err {
                 ErrorCode::AUTH_FAILED => true,
@@ -153,9 +159,9 @@ impl What {
     }
 }
 
-impl fmt::Display for Sight {
+impl fmt::Display for Observation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "client {}: {:?}", self.client, self.what)
+        write!(f, "client {}: {:?}", self.client, self.observed)
     }
 }
 
@@ -171,11 +177,11 @@ struct Client {
     connection: Option<RawConnection>,
     session: Option<(SessionId, Password)>,
     last_xid: i32,
-    seen: Zxid,
+    last_zxid_seen: Zxid,
 }
 
 /// A server that can be killed and started again.
-pub trait Stage {
+pub trait Restartable {
     /// Where it listens; the same after a restart.
     fn addr(&self) -> SocketAddr;
 
@@ -186,7 +192,7 @@ pub trait Stage {
     fn restart(&mut self) -> Result<(), String>;
 }
 
-impl Stage for ManyServers {
+impl Restartable for ServerLauncher {
     fn addr(&self) -> SocketAddr {
         Self::addr(self)
     }
@@ -197,8 +203,8 @@ impl Stage for ManyServers {
 }
 
 /// One server with its clients.
-struct Player<'a> {
-    stage: &'a mut dyn Stage,
+struct Executor<'a> {
+    server: &'a mut dyn Restartable,
     rules: Rules,
     clients: Vec<Client>,
     sessions: BTreeMap<i64, usize>,
@@ -208,56 +214,58 @@ struct Player<'a> {
 ///
 /// # Errors
 /// When the server cannot be reached at all, or does not come up again.
-pub fn play(
-    stage: &mut dyn Stage,
+pub fn execute(
+    server: &mut dyn Restartable,
     clients: usize,
     rules: Rules,
     steps: &[Step],
-) -> std::io::Result<Record> {
-    let mut player = Player {
-        stage,
+) -> std::io::Result<Trace> {
+    let mut executor = Executor {
+        server,
         rules,
         clients: std::iter::repeat_with(Client::default)
             .take(clients)
             .collect(),
         sessions: BTreeMap::new(),
     };
-    let mut record = Record::default();
+    let mut trace = Trace::default();
     for step in steps {
-        let mut sights = player.step(step)?;
-        player.collect(&mut sights);
-        settle(step, &mut sights);
-        let silent = sights.iter().any(|sight| sight.what == What::Silence);
-        record.steps.push(sights);
-        if silent {
+        let mut observations = executor.step(step)?;
+        executor.drain_events(&mut observations);
+        normalize_order(step, &mut observations);
+        let timed_out = observations
+            .iter()
+            .any(|observation| observation.observed == Observed::TimedOut);
+        trace.steps.push(observations);
+        if timed_out {
             break;
         }
     }
-    Ok(record)
+    Ok(trace)
 }
 
 /// Groups by client, and sorts what has no order.
-fn settle(step: &Step, sights: &mut [Sight]) {
-    sights.sort_by_key(|sight| sight.client);
+fn normalize_order(step: &Step, observations: &mut [Observation]) {
+    observations.sort_by_key(|observation| observation.client);
     let closes = match step {
         Step::Requests { ops, .. } => ops.iter().any(|op| op.code == OpCode::CLOSE_SESSION),
         _ => false,
     };
     if closes {
         // The nodes of a session go in no particular order.
-        for run in sights.chunk_by_mut(|left, right| left.client == right.client) {
-            run.sort_by(|left, right| left.what.cmp(&right.what));
+        for run in observations.chunk_by_mut(|left, right| left.client == right.client) {
+            run.sort_by(|left, right| left.observed.cmp(&right.observed));
         }
     }
 }
 
-impl Player<'_> {
-    fn step(&mut self, step: &Step) -> std::io::Result<Vec<Sight>> {
-        let mut sights = Vec::new();
+impl Executor<'_> {
+    fn step(&mut self, step: &Step) -> std::io::Result<Vec<Observation>> {
+        let mut observations = Vec::new();
         match step {
             Step::Connect { client, timeout } => {
-                self.hang_up(*client);
-                self.open(*client, *timeout, &mut sights)?;
+                self.disconnect(*client);
+                self.open_session(*client, *timeout, &mut observations)?;
             }
             Step::Attach {
                 client,
@@ -265,39 +273,45 @@ impl Player<'_> {
                 password,
                 takeover,
             } => {
-                self.attach(*client, *seen, *password, *takeover, &mut sights)?;
+                self.attach(*client, *seen, *password, *takeover, &mut observations)?;
             }
-            Step::HangUp { client } => self.hang_up(*client),
+            Step::Disconnect { client } => self.disconnect(*client),
             Step::Restart => {
                 for client in 0..self.clients.len() {
-                    self.hang_up(client);
+                    self.disconnect(client);
                 }
-                self.stage.restart().map_err(std::io::Error::other)?;
+                self.server.restart().map_err(std::io::Error::other)?;
             }
             Step::Requests { client, ops } => {
                 if self.clients[*client].connection.is_none() {
-                    self.attach(*client, Seen::Last, Pass::Right, false, &mut sights)?;
+                    self.attach(
+                        *client,
+                        SeenZxid::Last,
+                        PasswordKind::Correct,
+                        false,
+                        &mut observations,
+                    )?;
                 }
                 if self.clients[*client].connection.is_none() {
-                    self.open(*client, USUAL_TIMEOUT, &mut sights)?;
+                    self.open_session(*client, DEFAULT_SESSION_TIMEOUT_MS, &mut observations)?;
                 }
-                self.requests(*client, ops, &mut sights);
+                self.send_requests(*client, ops, &mut observations);
             }
         }
-        Ok(sights)
+        Ok(observations)
     }
 
-    fn hang_up(&mut self, client: usize) {
+    fn disconnect(&mut self, client: usize) {
         if let Some(connection) = self.clients[client].connection.take() {
-            connection.hang_up();
+            connection.close();
         }
     }
 
-    fn open(
+    fn open_session(
         &mut self,
         client: usize,
         timeout: i32,
-        sights: &mut Vec<Sight>,
+        observations: &mut Vec<Observation>,
     ) -> std::io::Result<()> {
         self.clients[client] = Client::default();
         let request = ConnectRequest {
@@ -306,107 +320,107 @@ impl Player<'_> {
             read_only: Some(false),
             ..ConnectRequest::default()
         };
-        self.shake_hands(client, &request, sights)
+        self.handshake(client, &request, observations)
     }
 
     fn attach(
         &mut self,
         client: usize,
-        seen: Seen,
-        password: Pass,
+        seen: SeenZxid,
+        password: PasswordKind,
         takeover: bool,
-        sights: &mut Vec<Sight>,
+        observations: &mut Vec<Observation>,
     ) -> std::io::Result<()> {
-        let Some((session_id, own)) = self.clients[client].session.clone() else {
+        let Some((session_id, passwd)) = self.clients[client].session.clone() else {
             return Ok(());
         };
         // hazard attach-with-wrong-password: only without a rightful connection.
         let old = self.clients[client].connection.take();
-        let old = if takeover && password == Pass::Right {
+        let old = if takeover && password == PasswordKind::Correct {
             old
         } else {
             if let Some(old) = old {
-                old.hang_up();
+                old.close();
             }
             None
         };
         let request = ConnectRequest {
             last_zxid_seen: self.resolve(client, seen),
-            timeout: USUAL_TIMEOUT,
+            timeout: DEFAULT_SESSION_TIMEOUT_MS,
             session_id,
             passwd: match password {
-                Pass::Right => own,
-                Pass::Wrong => Password(Some(Bytes::from_static(&[7; Password::LENGTH]))),
-                Pass::Null => Password(None),
+                PasswordKind::Correct => passwd,
+                PasswordKind::Wrong => Password(Some(Bytes::from_static(&[7; Password::LENGTH]))),
+                PasswordKind::Null => Password(None),
             },
             read_only: Some(false),
             ..ConnectRequest::default()
         };
-        self.shake_hands(client, &request, sights)?;
+        self.handshake(client, &request, observations)?;
         if let Some(old) = old {
             if self.clients[client].connection.is_none() {
                 // Turned away for its zxid: the old one lives on.
                 self.clients[client].connection = Some(old);
             } else {
                 // takeover
-                old.hang_up();
+                old.close();
             }
         }
         Ok(())
     }
 
-    fn resolve(&self, client: usize, seen: Seen) -> Zxid {
+    fn resolve(&self, client: usize, seen: SeenZxid) -> Zxid {
         match seen {
-            Seen::Nothing => Zxid(0),
-            Seen::Last => self.clients[client].seen,
-            Seen::Ahead => Zxid(1 << 40),
+            SeenZxid::Zero => Zxid(0),
+            SeenZxid::Last => self.clients[client].last_zxid_seen,
+            SeenZxid::Ahead => Zxid(1 << 40),
         }
     }
 
-    fn shake_hands(
+    fn handshake(
         &mut self,
         client: usize,
         request: &ConnectRequest,
-        sights: &mut Vec<Sight>,
+        observations: &mut Vec<Observation>,
     ) -> std::io::Result<()> {
-        let mut connection = RawConnection::open(self.stage.addr())?;
-        let what = match connection.connect(request) {
+        let mut connection = RawConnection::open(self.server.addr())?;
+        let observed = match connection.connect(request) {
             Ok(Some(response)) => {
-                let what = self.connected(&response);
+                let observed = self.on_connect_response(&response);
                 if response.timeout > 0 {
                     let this = &mut self.clients[client];
                     this.session = Some((response.session_id, response.passwd));
                     this.connection = Some(connection);
                 }
-                what
+                observed
             }
-            Ok(None) => What::TurnedAway,
-            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => What::Silence,
-            Err(error) => What::Odd(error.to_string()),
+            Ok(None) => Observed::Rejected,
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Observed::TimedOut,
+            Err(error) => Observed::Unexpected(error.to_string()),
         };
-        sights.push(Sight { client, what });
+        observations.push(Observation { client, observed });
         Ok(())
     }
 
-    fn connected(&mut self, response: &ConnectResponse) -> What {
+    fn on_connect_response(&mut self, response: &ConnectResponse) -> Observed {
         let next = self.sessions.len() + 1;
         let session = match response.session_id.0 {
             0 => 0,
             id => *self.sessions.entry(id).or_insert(next),
         };
-        What::Connected {
+        Observed::Connected {
             session,
             timeout: response.timeout,
             read_only: response.read_only,
         }
     }
 
-    fn requests(&mut self, client: usize, ops: &[Op], sights: &mut Vec<Sight>) {
+    fn send_requests(&mut self, client: usize, ops: &[Op], observations: &mut Vec<Observation>) {
         let mut out = BytesMut::new();
         let mut pending = Vec::new();
         for op in ops {
             let mut op = op.clone();
-            if let Some(seen) = op.relative {
+            if let Some(seen) = op.relative_zxid {
                 let zxid = self.resolve(client, seen);
                 match &mut op.body {
                     Request::SetWatches(body) => body.relative_zxid = zxid,
@@ -428,16 +442,16 @@ impl Player<'_> {
         let mut pending = pending.into_iter();
         let mut next = pending.next();
         while next.is_some() {
-            if !self.receive(client, &mut next, &mut pending, sights) {
+            if !self.receive(client, &mut next, &mut pending, observations) {
                 return;
             }
         }
         // The end of a connection is no part of the reply before it: it comes when it comes.
-        if sights
+        if observations
             .last()
-            .is_some_and(|sight| sight.what.ends_the_connection())
+            .is_some_and(|observation| observation.observed.closes_connection())
         {
-            while self.receive(client, &mut None, &mut std::iter::empty(), sights) {}
+            while self.receive(client, &mut None, &mut std::iter::empty(), observations) {}
         }
     }
 
@@ -447,39 +461,39 @@ impl Player<'_> {
         client: usize,
         next: &mut Option<Pending>,
         rest: &mut impl Iterator<Item = Pending>,
-        sights: &mut Vec<Sight>,
+        observations: &mut Vec<Observation>,
     ) -> bool {
         let Some(connection) = &mut self.clients[client].connection else {
             return false;
         };
-        let (what, go_on) = match connection.receive(PATIENCE) {
+        let (observed, is_open) = match connection.receive(WAIT_TIMEOUT) {
             Received::Closed => {
                 self.clients[client].connection = None;
-                (What::Closed, false)
+                (Observed::Closed, false)
             }
-            Received::Silence => (What::Silence, false),
-            Received::Frame(frame) => (self.frame(client, &frame, next, rest), true),
+            Received::TimedOut => (Observed::TimedOut, false),
+            Received::Frame(frame) => (self.on_frame(client, &frame, next, rest), true),
         };
-        sights.push(Sight { client, what });
-        go_on
+        observations.push(Observation { client, observed });
+        is_open
     }
 
-    fn frame(
+    fn on_frame(
         &mut self,
         client: usize,
         frame: &Bytes,
         next: &mut Option<Pending>,
         rest: &mut impl Iterator<Item = Pending>,
-    ) -> What {
+    ) -> Observed {
         let mut reader = Reader::new(frame, "reply");
         let Ok(header) = ReplyHeader::decode(&mut reader) else {
-            return What::Odd(format!("{frame:?}"));
+            return Observed::Unexpected(format!("{frame:?}"));
         };
         if header.xid == Xid::NOTIFICATION {
             return match WatcherEvent::decode(&mut reader) {
-                Ok(event) => What::Event {
+                Ok(event) => Observed::Event {
                     // notification-zxid
-                    zxid: if self.rules.peer == Peer::V38 {
+                    zxid: if self.rules.version == ApacheVersion::V38 {
                         0
                     } else {
                         header.zxid.0
@@ -488,31 +502,31 @@ impl Player<'_> {
                     state: event.state.0,
                     path: event.path.0.map(std::borrow::Cow::into_owned),
                 },
-                Err(error) => What::Odd(format!("event: {error}")),
+                Err(error) => Observed::Unexpected(format!("event: {error}")),
             };
         }
         if header.xid == Xid::PING && next.is_none() {
-            return What::Pong {
+            return Observed::Pong {
                 zxid: header.zxid.0,
             };
         }
-        let Some(asked) = next.take_if(|asked| asked.xid == header.xid) else {
-            return What::Odd(format!("{header:?} {:?}", reader.rest()));
+        let Some(request) = next.take_if(|request| request.xid == header.xid) else {
+            return Observed::Unexpected(format!("{header:?} {:?}", reader.rest()));
         };
         *next = rest.next();
         let this = &mut self.clients[client];
-        this.seen = this.seen.max(header.zxid);
+        this.last_zxid_seen = this.last_zxid_seen.max(header.zxid);
         let body = if header.err == ErrorCode::OK {
-            match Response::decode(asked.op.code, &mut reader) {
-                Ok(response) => self.comparable(&asked.op, response),
+            match Response::decode(request.op.code, &mut reader) {
+                Ok(response) => self.normalize_response(&request.op, response),
                 Err(error) => format!("{error}: {frame:?}"),
             }
         } else {
             format!("{:?}", reader.rest())
         };
-        What::Reply {
+        Observed::Reply {
             xid: header.xid.0,
-            op: asked.op.code,
+            op: request.op.code,
             zxid: header.zxid.0,
             err: header.err,
             body,
@@ -520,8 +534,11 @@ impl Player<'_> {
     }
 
     /// Asks every connection whether something is on its way.
-    fn collect(&mut self, sights: &mut Vec<Sight>) {
-        if sights.iter().any(|sight| sight.what == What::Silence) {
+    fn drain_events(&mut self, observations: &mut Vec<Observation>) {
+        if observations
+            .iter()
+            .any(|observation| observation.observed == Observed::TimedOut)
+        {
             return;
         }
         let ping = raw::ping();
@@ -531,24 +548,24 @@ impl Player<'_> {
             }
         }
         for client in 0..self.clients.len() {
-            let mut answered = self.clients[client].connection.is_none();
-            while !answered {
-                let at = sights.len();
-                if !self.receive(client, &mut None, &mut std::iter::empty(), sights) {
+            let mut replied = self.clients[client].connection.is_none();
+            while !replied {
+                let index = observations.len();
+                if !self.receive(client, &mut None, &mut std::iter::empty(), observations) {
                     break;
                 }
-                answered = !matches!(sights[at].what, What::Event { .. });
+                replied = !matches!(observations[index].observed, Observed::Event { .. });
             }
         }
     }
 
-    fn comparable(&self, op: &Op, mut response: Response<'_>) -> String {
+    fn normalize_response(&self, op: &Op, mut response: Response<'_>) -> String {
         match &mut response {
-            Response::Create(body) => self.level(&mut body.stat),
-            Response::Stat(body) => self.level(&mut body.stat),
-            Response::Data(body) => self.level(&mut body.stat),
+            Response::Create(body) => self.normalize_stat(&mut body.stat),
+            Response::Stat(body) => self.normalize_stat(&mut body.stat),
+            Response::Data(body) => self.normalize_stat(&mut body.stat),
             Response::Acl(AclResponse { acl, stat }) => {
-                self.level(stat);
+                self.normalize_stat(stat);
                 // auth-order
                 let entries = acl.as_deref_mut().unwrap_or_default();
                 let same = |left: &Acl, right: &Acl| {
@@ -564,7 +581,7 @@ impl Player<'_> {
             Response::Children(body) => sort(&mut body.children),
             Response::Children2(body) => {
                 sort(&mut body.children);
-                self.level(&mut body.stat);
+                self.normalize_stat(&mut body.stat);
             }
             Response::Ephemerals(body) => sort(&mut body.ephemerals),
             Response::WhoAmI(body) => {
@@ -573,21 +590,21 @@ impl Player<'_> {
                 }
             }
             Response::Multi(body) => {
-                let asked = match &op.body {
+                let requested = match &op.body {
                     Request::Multi(request) => request.ops.as_slice(),
                     _ => &[],
                 };
-                for (at, result) in body.results.iter_mut().enumerate() {
+                for (index, result) in body.results.iter_mut().enumerate() {
                     match result {
                         MultiResult::Create2(_, stat)
                         | MultiResult::SetData(stat)
-                        | MultiResult::GetData(_, stat) => self.level(stat),
+                        | MultiResult::GetData(_, stat) => self.normalize_stat(stat),
                         MultiResult::GetChildren(children) => sort(children),
                         _ => {}
                     }
                     // create2-in-multi
-                    if self.rules.peer == Peer::V38
-                        && matches!(asked.get(at), Some(MultiOp::Create2(_)))
+                    if self.rules.version == ApacheVersion::V38
+                        && matches!(requested.get(index), Some(MultiOp::Create2(_)))
                         && let MultiResult::Create2(path, _) = result
                     {
                         *result = MultiResult::Create(std::mem::take(path));
@@ -600,7 +617,7 @@ impl Player<'_> {
     }
 
     /// Takes out of a Stat what two servers cannot have in common.
-    fn level(&self, stat: &mut Stat) {
+    fn normalize_stat(&self, stat: &mut Stat) {
         stat.ctime = i64::from(stat.ctime != 0);
         stat.mtime = i64::from(stat.mtime != 0);
         if stat.ephemeral_owner.0 != 0 {

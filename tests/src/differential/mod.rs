@@ -14,12 +14,12 @@ pub mod generate;
 pub mod shrink;
 pub mod step;
 
-use execute::Record;
+use execute::Trace;
 use step::Step;
 
 /// Which version the judged server is held against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Peer {
+pub enum ApacheVersion {
     /// Apache ZooKeeper 3.8.0: [`DEVIATIONS_38`] are stepped around or made equal.
     V38,
     /// Apache ZooKeeper 3.9: nothing is.
@@ -30,7 +30,7 @@ pub enum Peer {
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
     /// The version that judges.
-    pub peer: Peer,
+    pub version: ApacheVersion,
 }
 
 /// Where a server that behaves like 3.9 differs from 3.8.0, and how the comparison stays clear of it.
@@ -145,12 +145,12 @@ pub const HAZARDS: &[(&str, &str)] = &[
 
 /// The first step after which the two records differ.
 #[must_use]
-pub fn first_difference(left: &Record, right: &Record) -> Option<usize> {
+pub fn first_difference(left: &Trace, right: &Trace) -> Option<usize> {
     let both = left.steps.iter().zip(&right.steps);
     let differing = both
         .enumerate()
         .find(|(_, (left, right))| left != right)
-        .map(|(at, _)| at);
+        .map(|(index, _)| index);
     // A record that ends early ends with the step that says why.
     differing.or_else(|| {
         (left.steps.len() != right.steps.len()).then(|| left.steps.len().min(right.steps.len()))
@@ -159,18 +159,18 @@ pub fn first_difference(left: &Record, right: &Record) -> Option<usize> {
 
 /// Prints a history and, at its last step, what each server showed.
 #[must_use]
-pub fn explain(steps: &[Step], left: (&str, &Record), right: (&str, &Record)) -> String {
+pub fn explain(steps: &[Step], left: (&str, &Trace), right: (&str, &Trace)) -> String {
     use std::fmt::Write as _;
     let mut text = String::new();
-    let at = first_difference(left.1, right.1);
+    let index = first_difference(left.1, right.1);
     for (number, step) in steps.iter().enumerate() {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "  step {number}: {step}");
-        if at == Some(number) {
-            for (name, record) in [left, right] {
+        if index == Some(number) {
+            for (name, trace) in [left, right] {
                 let _ = writeln!(text, "    {name}:");
-                for seen in record.steps.get(number).into_iter().flatten() {
-                    let _ = writeln!(text, "      {seen}");
+                for observation in trace.steps.get(number).into_iter().flatten() {
+                    let _ = writeln!(text, "      {observation}");
                 }
             }
             break;

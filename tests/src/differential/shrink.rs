@@ -10,10 +10,10 @@ use super::step::Step;
 /// Shrinks `steps`, for which `differs` holds.
 pub fn shrink(
     steps: Vec<Step>,
-    limit: Duration,
+    timeout: Duration,
     mut differs: impl FnMut(&[Step]) -> bool,
 ) -> Vec<Step> {
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     let mut best = steps;
     let mut chunk = best.len().div_ceil(2);
     while chunk > 0 {
@@ -69,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_matter_is_left_out() {
-        let steps: Vec<_> = (0..100).map(|client| Step::HangUp { client }).collect();
+    fn shrink_removes_irrelevant_steps() {
+        let steps: Vec<_> = (0..100).map(|client| Step::Disconnect { client }).collect();
         let needed = [3, 50, 51, 99];
-        let found = shrink(steps, Duration::from_secs(60), |steps| {
+        let shrunk = shrink(steps, Duration::from_secs(60), |steps| {
             needed
                 .iter()
                 .all(|needed| steps.iter().any(|step| step.client() == Some(*needed)))
         });
-        assert_eq!(found, needed.map(|client| Step::HangUp { client }));
+        assert_eq!(shrunk, needed.map(|client| Step::Disconnect { client }));
     }
 }

@@ -22,14 +22,14 @@ pub enum Step {
         /// Which client.
         client: usize,
         /// The `last_zxid_seen` it sends.
-        seen: Seen,
+        seen: SeenZxid,
         /// The password it sends.
-        password: Pass,
+        password: PasswordKind,
         /// Whether the connection it has stays open meanwhile (the server has to end it).
         takeover: bool,
     },
     /// The client drops its connection; its session lives on.
-    HangUp {
+    Disconnect {
         /// Which client.
         client: usize,
     },
@@ -46,9 +46,9 @@ pub enum Step {
 
 /// A zxid that is known only when the step is played.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum SeenZxid {
     /// 0.
-    Nothing,
+    Zero,
     /// The highest zxid of a reply to this client.
     Last,
     /// Far beyond anything the server has processed.
@@ -57,9 +57,9 @@ pub enum Seen {
 
 /// Which password an attach sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pass {
+pub enum PasswordKind {
     /// The session's own.
-    Right,
+    Correct,
     /// Another one of the same length.
     Wrong,
     /// Null.
@@ -74,20 +74,20 @@ pub struct Op {
     /// Its body.
     pub body: Request<'static>,
     /// For setWatches: the relative zxid to fill in.
-    pub relative: Option<Seen>,
+    pub relative_zxid: Option<SeenZxid>,
     /// Damage done to the body's bytes.
-    pub damage: Damage,
+    pub corruption: Corruption,
 }
 
 /// Damage done to a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// None.
     None,
     /// Only so many permille of its bytes are sent.
-    Cut(usize),
+    Truncate(usize),
     /// So many zero bytes follow it.
-    Trail(usize),
+    TrailingZeros(usize),
 }
 
 impl Op {
@@ -97,8 +97,8 @@ impl Op {
         Self {
             code,
             body,
-            relative: None,
-            damage: Damage::None,
+            relative_zxid: None,
+            corruption: Corruption::None,
         }
     }
 
@@ -107,10 +107,10 @@ impl Op {
     pub fn bytes(&self) -> BytesMut {
         let mut body = BytesMut::new();
         self.body.encode(&mut body);
-        match self.damage {
-            Damage::None => {}
-            Damage::Cut(permille) => body.truncate(body.len() * permille / 1000),
-            Damage::Trail(count) => body.resize(body.len() + count, 0),
+        match self.corruption {
+            Corruption::None => {}
+            Corruption::Truncate(permille) => body.truncate(body.len() * permille / 1000),
+            Corruption::TrailingZeros(count) => body.resize(body.len() + count, 0),
         }
         body
     }
@@ -124,7 +124,7 @@ impl Step {
             Self::Restart => None,
             Self::Connect { client, .. }
             | Self::Attach { client, .. }
-            | Self::HangUp { client }
+            | Self::Disconnect { client }
             | Self::Requests { client, .. } => Some(*client),
         }
     }
@@ -145,7 +145,7 @@ impl fmt::Display for Step {
                 f,
                 "client {client}: attach, seen {seen:?}, password {password:?}, takeover {takeover}"
             ),
-            Self::HangUp { client } => write!(f, "client {client}: hang up"),
+            Self::Disconnect { client } => write!(f, "client {client}: hang up"),
             Self::Restart => f.write_str("the server is killed and started again"),
             Self::Requests { client, ops } => {
                 write!(f, "client {client}:")?;
@@ -174,12 +174,12 @@ impl fmt::Display for Op {
             )?,
             body => write!(f, "{body:?}")?,
         }
-        if let Some(relative) = self.relative {
-            write!(f, " relative to {relative:?}")?;
+        if let Some(relative_zxid) = self.relative_zxid {
+            write!(f, " relative to {relative_zxid:?}")?;
         }
-        match self.damage {
-            Damage::None => Ok(()),
-            damage => write!(f, " {damage:?}"),
+        match self.corruption {
+            Corruption::None => Ok(()),
+            corruption => write!(f, " {corruption:?}"),
         }
     }
 }

@@ -9,15 +9,15 @@ use testkit::cancel::drop_after;
 use testkit::scaled;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
-use tests::simulated::Simulated;
+use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
 use zk_recipes::{CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
 
-use super::storm::run_time;
+use super::mutex_chaos::run_time;
 
-use super::storm::{ms, weather};
+use super::mutex_chaos::{ms, weather};
 use testkit::seed;
 
 const PATH: &str = "/barriers/a";
@@ -54,7 +54,7 @@ async fn take_part(
             let generation = member.generation();
             let begun = |log: &mut Log| {
                 let places = log.begun.entry(generation).or_default();
-                places.insert(member.place());
+                places.insert(member.index());
             };
             begun(&mut log.lock().unwrap());
             let passed = match random.u8(..4) {
@@ -84,7 +84,7 @@ async fn take_part(
                     assert!(first, "{generation} has two leaders; seed {seed}");
                     log.passed.insert(generation);
                 }
-                Err(error) if matches!(error.kind(), ErrorKind::Broken { .. }) => {
+                Err(error) if matches!(error.kind(), ErrorKind::BarrierBroken { .. }) => {
                     log.broken.insert(generation);
                 }
                 Err(error) => {
@@ -98,7 +98,7 @@ async fn take_part(
 
 async fn an_hour_of_generations(break_on_loss: bool) {
     let seed = seed();
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let log = Arc::new(Mutex::new(Log::default()));
     let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
     // One of them is a spare.
@@ -128,7 +128,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
     for (wire, weather) in weathers {
         weather.abort();
         wire.heal();
-        wire.cut();
+        wire.disconnect_all();
     }
     let log = std::mem::take(&mut *log.lock().unwrap());
     println!("{} passed, {} broken", log.passed.len(), log.broken.len());
@@ -143,7 +143,7 @@ async fn an_hour_of_generations(break_on_loss: bool) {
 }
 
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
-async fn until_empty(server: &Simulated, path: &str, allowed: &[&str]) {
+async fn until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
     let watcher: Client = server.proxy().client(TIMEOUT).await;
     eventually("nothing is left", STEP, async || {
         let names = match watcher.get_children(path).await {
@@ -171,7 +171,7 @@ async fn an_hour_of_generations_that_break() {
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_entering_and_leaving() {
     let seed = seed();
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let entered = Arc::new(Mutex::new(0));
     let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
     for number in 0..=u64::from(MEMBERS) {
@@ -220,7 +220,7 @@ async fn an_hour_of_entering_and_leaving() {
     for (wire, weather) in weathers {
         weather.abort();
         wire.heal();
-        wire.cut();
+        wire.disconnect_all();
     }
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");

@@ -158,7 +158,7 @@ impl<'a> Replay<'a> {
             min_session_timeout: 1000,
             max_session_timeout: 40_000,
             // So that the first session has the captured one's number.
-            session_start: if version == "3.8.0" {
+            session_id_seed: if version == "3.8.0" {
                 0x14_242a_0000
             } else {
                 0x14_54a3_0000
@@ -203,7 +203,7 @@ impl<'a> Replay<'a> {
         let mut appends = Vec::new();
         self.engine.take_appends(&mut appends);
         if let Some(last) = appends.last() {
-            self.engine.committed(last.zxid, Time::default());
+            self.engine.on_persisted(last.zxid, Time::default());
         }
         let conns: Vec<_> = self.clients.keys().copied().collect();
         for who in conns {

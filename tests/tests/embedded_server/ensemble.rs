@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 
 use testkit::options::Options;
 use testkit::raw::{RawConnection, four_letter, request};
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
-use tests::members::{Disks, Members};
-use tests::recipe_fixture::{SHORT, until_state};
-use tests::session_fixture::patient;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use tests::embedded_ensemble::{Disks, EmbeddedEnsemble};
+use tests::recipe_fixture::{SHORT_SESSION, wait_state};
+use tests::session_fixture::retrying;
 use tokio::task::JoinSet;
 use zk_client::{Client, CreateMode, ErrorKind};
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_recipes::InterProcessMutex;
-use zk_server_lite::{AfterSwallow, Operation, ZkEnsemble};
+use zk_server_lite::{AfterDrop, Operation, ZkEnsemble};
 
 /// Writes a node, again if a lost connection leaves open whether that was done.
 async fn write(client: &Client, path: &str, data: impl ToString) {
     let data = data.to_string();
-    eventually("a write", PATIENCE, async || {
+    eventually("a write", WAIT_TIMEOUT, async || {
         let created = client.create(path, data.clone()).await.map(drop);
         let done = match created {
             Err(error) if error.is_node_exists() => {
@@ -58,11 +58,11 @@ async fn writes_go_on_when_the_leader_is_killed() {
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
     for round in 0..5 {
-        let leader = soon(ensemble.wait_for_leader()).await;
-        soon(ensemble.kill(leader)).await;
+        let leader = with_timeout(ensemble.wait_for_leader()).await;
+        with_timeout(ensemble.kill(leader)).await;
         write(&client, &format!("/after-{round}"), "").await;
         ensemble.restart(leader).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
     }
 }
 
@@ -72,9 +72,9 @@ async fn another_member_leads_when_the_leader_is_paused() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
-    let old = soon(ensemble.wait_for_leader()).await;
+    let old = with_timeout(ensemble.wait_for_leader()).await;
     ensemble.pause(old);
-    let next = eventually("another leader", PATIENCE, async || {
+    let next = eventually("another leader", WAIT_TIMEOUT, async || {
         ensemble.leader().filter(|leader| *leader != old)
     })
     .await;
@@ -84,7 +84,7 @@ async fn another_member_leads_when_the_leader_is_paused() {
     // It has to hear first that it leads no more.
     let server = ensemble.member(old).unwrap();
     let there = Client::connect(server.connect_string()).await.unwrap();
-    let there = patient(&there);
+    let there = retrying(&there);
     there.sync("/").await.unwrap();
     assert_eq!(there.get_data("/before").await.unwrap().data, "after");
 }
@@ -93,10 +93,10 @@ async fn another_member_leads_when_the_leader_is_paused() {
 #[tokio::test]
 async fn a_minority_serves_nobody_until_the_partition_is_over() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    let old = soon(ensemble.wait_for_leader()).await;
+    let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     ensemble.partition(&[&[old], &others]);
-    let next = eventually("a leader of the majority", PATIENCE, async || {
+    let next = eventually("a leader of the majority", WAIT_TIMEOUT, async || {
         ensemble.leader().filter(|leader| *leader != old)
     })
     .await;
@@ -104,9 +104,9 @@ async fn a_minority_serves_nobody_until_the_partition_is_over() {
     let client = Client::connect(server.connect_string()).await.unwrap();
     write(&client, "/meanwhile", "").await;
     ensemble.heal();
-    soon(ensemble.wait_until_served()).await;
+    with_timeout(ensemble.wait_until_serving()).await;
     let server = ensemble.member(old).unwrap();
-    let there = patient(&Client::connect(server.connect_string()).await.unwrap());
+    let there = retrying(&Client::connect(server.connect_string()).await.unwrap());
     there.sync("/").await.unwrap();
     assert!(there.exists("/meanwhile").await.unwrap().is_some());
 }
@@ -115,15 +115,15 @@ async fn a_minority_serves_nobody_until_the_partition_is_over() {
 async fn a_member_without_its_disk_is_given_everything() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
-    let client = patient(&client);
+    let client = retrying(&client);
     for member in 0..4 {
         let path = format!("/{member}");
         ensemble.wipe(member).await.unwrap();
         write(&client, &path, "").await;
         ensemble.restart(member).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
         let server = ensemble.member(member).unwrap();
-        let there = patient(&Client::connect(server.connect_string()).await.unwrap());
+        let there = retrying(&Client::connect(server.connect_string()).await.unwrap());
         there.sync("/").await.unwrap();
         for known in 0..=member {
             let found = there.exists(format!("/{known}")).await.unwrap();
@@ -136,20 +136,20 @@ async fn a_member_without_its_disk_is_given_everything() {
 #[tokio::test]
 async fn observers_serve_and_do_not_vote() {
     let builder = ZkEnsemble::builder().observers(2);
-    let mut ensemble = soon(builder.start()).await.unwrap();
+    let mut ensemble = with_timeout(builder.start()).await.unwrap();
     assert_eq!(ensemble.len(), 5);
     let server = ensemble.member(4).unwrap();
-    let client = patient(&Client::connect(server.connect_string()).await.unwrap());
+    let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
     write(&client, "/written", "there").await;
-    soon(ensemble.kill(0)).await;
+    with_timeout(ensemble.kill(0)).await;
     write(&client, "/written", "with two who vote").await;
-    soon(ensemble.kill(1)).await;
-    eventually("nobody leads", PATIENCE, async || {
+    with_timeout(ensemble.kill(1)).await;
+    eventually("nobody leads", WAIT_TIMEOUT, async || {
         ensemble.leader().is_none().then_some(())
     })
     .await;
     ensemble.restart(1).await.unwrap();
-    assert!([1, 2].contains(&soon(ensemble.wait_for_leader()).await));
+    assert!([1, 2].contains(&with_timeout(ensemble.wait_for_leader()).await));
     write(&client, "/written", "again").await;
 }
 
@@ -157,18 +157,18 @@ async fn observers_serve_and_do_not_vote() {
 #[tokio::test]
 async fn a_session_moves_with_its_nodes() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let witness = patient(&Client::connect(ensemble.connect_string()).await.unwrap());
-    let client = patient(&Client::connect(ensemble.connect_string()).await.unwrap());
+    let witness = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
+    let client = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
     let session = client.session_id();
     let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
     node.await.unwrap();
     let created = client.exists("/mine").await.unwrap().unwrap().czxid;
     for member in [0, 1, 2, 0] {
-        soon(ensemble.kill(member)).await;
+        with_timeout(ensemble.kill(member)).await;
         write(&client, "/mine", member).await;
         assert_eq!(client.session_id(), session);
         ensemble.restart(member).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
         witness.sync("/").await.unwrap();
         let seen = witness.exists("/mine").await.unwrap().unwrap();
         assert_eq!((seen.czxid, seen.ephemeral_owner), (created, session));
@@ -195,15 +195,15 @@ async fn nodes_of_ended_sessions_go_on_all_members() {
             assert!(reader.exists("/mine").await.unwrap().is_some());
         }
         if way == 3 {
-            soon(client.close()).await.unwrap();
+            with_timeout(client.close()).await.unwrap();
         } else {
             // At any member: that of the client, the leader, or another one.
             let told = ensemble.member((way + 1) % 3).unwrap();
             assert!(told.expire_session(session), "way {way}");
-            until_state(&client, |_| client.session_id() != session).await;
+            wait_state(&client, |_| client.session_id() != session).await;
         }
         for reader in &readers {
-            eventually("the node is gone", PATIENCE, async || {
+            eventually("the node is gone", WAIT_TIMEOUT, async || {
                 reader
                     .exists("/mine")
                     .await
@@ -222,22 +222,22 @@ async fn a_farewell_outlives_the_leader_that_heard_it() {
     let ensemble =
         ZkEnsemble::builder().configure(|config| config.max_session_timeout = Some(600_000));
     let ensemble = ensemble.start().await.unwrap();
-    let old = soon(ensemble.wait_for_leader()).await;
+    let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     let home = ensemble.member(others[0]).unwrap();
     // It would live for longer than this test.
     let (mut leaving, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
     assert_eq!(leaving.create("/mine", b"", 1), ErrorCode::OK);
-    let witness = patient(&Client::connect(home.connect_string()).await.unwrap());
+    let witness = retrying(&Client::connect(home.connect_string()).await.unwrap());
     assert!(witness.exists("/mine").await.unwrap().is_some());
 
     // Whatever the leader is told now is lost.
     ensemble.partition(&[&[old], &others]);
     let farewell = request(Xid(7), OpCode::CLOSE_SESSION, &Request::Empty);
     leaving.send_bytes(&farewell).unwrap();
-    leaving.hang_up();
+    leaving.close();
 
-    eventually("the node is gone", PATIENCE, async || {
+    eventually("the node is gone", WAIT_TIMEOUT, async || {
         witness
             .exists("/mine")
             .await
@@ -286,22 +286,22 @@ async fn a_mutex_keeps_others_out_while_leaders_are_killed() {
         tasks.spawn(async move {
             let mut turns = 0;
             while !stop.load(Ordering::Acquire) {
-                let guard = soon(mutex.acquire()).await.unwrap();
+                let guard = with_timeout(mutex.acquire()).await.unwrap();
                 assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two hold");
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
-                soon(guard.release()).await.unwrap();
+                with_timeout(guard.release()).await.unwrap();
                 turns += 1;
             }
             turns
         });
     }
     for _ in 0..5 {
-        let leader = soon(ensemble.wait_for_leader()).await;
-        soon(ensemble.kill(leader)).await;
-        soon(ensemble.wait_for_leader()).await;
+        let leader = with_timeout(ensemble.wait_for_leader()).await;
+        with_timeout(ensemble.kill(leader)).await;
+        with_timeout(ensemble.wait_for_leader()).await;
         ensemble.restart(leader).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
     }
     stop.store(true, Ordering::Release);
     let turns = tasks.join_all().await;
@@ -313,7 +313,7 @@ async fn an_ensemble_on_directories_comes_back_with_its_data() {
     let scratch = tempfile::TempDir::new().unwrap();
     for start in 0..3 {
         let builder = ZkEnsemble::builder().data_dir(scratch.path());
-        let ensemble = soon(builder.start()).await.unwrap();
+        let ensemble = with_timeout(builder.start()).await.unwrap();
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         for earlier in 0..start {
             client.sync("/").await.unwrap();
@@ -334,15 +334,15 @@ async fn paused_time_does_not_disturb_an_ensemble() {
         .connect()
         .await
         .unwrap();
-    let client = patient(&client);
+    let client = retrying(&client);
     let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
     node.await.unwrap();
-    let leader = soon(ensemble.wait_for_leader()).await;
-    soon(ensemble.kill(leader)).await;
-    assert_ne!(soon(ensemble.wait_for_leader()).await, leader);
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    with_timeout(ensemble.kill(leader)).await;
+    assert_ne!(with_timeout(ensemble.wait_for_leader()).await, leader);
     write(&client, "/mine", "still").await;
     ensemble.restart(leader).await.unwrap();
-    soon(ensemble.wait_until_served()).await;
+    with_timeout(ensemble.wait_until_serving()).await;
     assert_eq!(client.get_data("/mine").await.unwrap().data, "still");
 }
 
@@ -352,13 +352,13 @@ async fn paused_time_waits_for_elections() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     for round in 0..10 {
         let path = format!("/{round}");
-        let leader = soon(ensemble.wait_for_leader()).await;
+        let leader = with_timeout(ensemble.wait_for_leader()).await;
         let survivor = ensemble.member((leader + 1) % 3).unwrap();
         let client = Client::builder(survivor.connect_string()).unwrap();
         let client = client.connector(survivor.connector());
         let client = client.connect().await.unwrap();
         client.create(&path, "").await.unwrap();
-        soon(ensemble.kill(leader)).await;
+        with_timeout(ensemble.kill(leader)).await;
         let killed = tokio::time::Instant::now();
         client.set_data(&path, "new").await.unwrap();
         // Where an election takes more than a second, the client loses its connection and waits a moment before it comes back.
@@ -366,7 +366,7 @@ async fn paused_time_waits_for_elections() {
         assert!(passed < Duration::from_secs(1), "{passed:?} went by");
         client.close().await.unwrap();
         ensemble.restart(leader).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
     }
 }
 
@@ -381,30 +381,30 @@ async fn members_have_the_faults_of_a_single_server() {
         let path = format!("/{member}");
 
         // Written, and not answered.
-        let lost = server.swallow_next_reply(Operation::Create, AfterSwallow::Cut);
+        let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
         let failed = client.create(&path, "").await.unwrap_err();
         assert!(
-            lost.happened() && matches!(failed.kind(), ErrorKind::ConnectionLost),
+            lost.triggered() && matches!(failed.kind(), ErrorKind::ConnectionLost),
             "{failed}"
         );
-        let client = patient(&client);
+        let client = retrying(&client);
         assert!(client.exists(&path).await.unwrap().is_some());
 
-        assert!(server.cut_connection(session));
+        assert!(server.drop_connection(session));
         write(&client, &path, "after the cut").await;
         assert_eq!(client.session_id(), session);
 
         // Cut off for longer than its timeout: the whole ensemble lets it go.
         let short = Client::builder(server.connect_string())
             .unwrap()
-            .session_timeout(SHORT)
+            .session_timeout(SHORT_SESSION)
             .connect()
             .await
             .unwrap();
         let node = short.create("/short", "").mode(CreateMode::Ephemeral);
         node.await.unwrap();
-        server.freeze_session(short.session_id());
-        eventually("the node is gone", PATIENCE, async || {
+        server.pause_session(short.session_id());
+        eventually("the node is gone", WAIT_TIMEOUT, async || {
             client
                 .exists("/short")
                 .await
@@ -413,7 +413,7 @@ async fn members_have_the_faults_of_a_single_server() {
                 .then_some(())
         })
         .await;
-        server.thaw();
+        server.resume();
     }
 }
 
@@ -424,7 +424,7 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        let client = patient(&Client::connect(server.connect_string()).await.unwrap());
+        let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
         let session = client.session_id();
         assert!(server.sessions().contains(&session));
         let other = ensemble.member((member + 1) % 3).unwrap();
@@ -432,11 +432,11 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
 
         let late = server.delay_replies(Operation::Exists, DELAY);
         elsewhere.exists("/").await.unwrap();
-        assert!(!late.happened());
+        assert!(!late.triggered());
         let asked = Instant::now();
         client.exists("/").await.unwrap();
-        assert!(late.happened() && asked.elapsed() >= DELAY);
-        late.end();
+        assert!(late.triggered() && asked.elapsed() >= DELAY);
+        late.clear();
 
         for everybody in [false, true] {
             let refusing = if everybody {
@@ -444,10 +444,10 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
             } else {
                 server.refuse_session(session)
             };
-            assert!(server.cut_connection(session));
-            soon(refusing.wait()).await;
+            assert!(server.drop_connection(session));
+            with_timeout(refusing.wait()).await;
             elsewhere.exists("/").await.unwrap();
-            refusing.end();
+            refusing.clear();
             client.exists("/").await.unwrap();
             assert_eq!(client.session_id(), session);
         }
@@ -457,17 +457,21 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
         let distant = Client::builder(server.connect_string()).unwrap();
         let distant = distant
             .connector(network.connector())
-            .session_timeout(SHORT);
+            .session_timeout(SHORT_SESSION);
         let distant = distant.connect().await.unwrap();
         let lost = distant.session_id();
         network.disconnect();
-        eventually("the session is over on all members", PATIENCE, async || {
-            let over = |member| !ensemble.member(member).unwrap().sessions().contains(&lost);
-            (0..3).all(over).then_some(())
-        })
+        eventually(
+            "the session is over on all members",
+            WAIT_TIMEOUT,
+            async || {
+                let over = |member| !ensemble.member(member).unwrap().sessions().contains(&lost);
+                (0..3).all(over).then_some(())
+            },
+        )
         .await;
         network.reconnect();
-        patient(&distant).exists("/").await.unwrap();
+        retrying(&distant).exists("/").await.unwrap();
         assert_ne!(distant.session_id(), lost);
         assert_eq!(client.session_id(), session);
     }
@@ -477,7 +481,7 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
 #[tokio::test]
 async fn two_connections_that_ask_for_one_session_are_both_answered() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    let leader = soon(ensemble.wait_for_leader()).await;
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
     let addr = ensemble.member((leader + 1) % 3).unwrap().addr().unwrap();
     let begin = move || RawConnection::session(addr, 10_000).unwrap();
     let (_first, session) = blocking(begin).await;
@@ -491,7 +495,7 @@ async fn two_connections_that_ask_for_one_session_are_both_answered() {
         connection
     };
     let asking = [blocking(ask.clone()).await, blocking(ask).await];
-    eventually("both wait for the leader", PATIENCE, async || {
+    eventually("both wait for the leader", WAIT_TIMEOUT, async || {
         let told = blocking(move || four_letter(addr, "mntr").unwrap()).await;
         told.contains("zk_connection_revalidate_count\t2\n")
             .then_some(())
@@ -499,7 +503,7 @@ async fn two_connections_that_ask_for_one_session_are_both_answered() {
     .await;
     ensemble.resume(leader);
     for mut connection in asking {
-        let attached = blocking(move || connection.attached()).await;
+        let attached = blocking(move || connection.recv_attach()).await;
         assert_eq!(attached.unwrap().expect("it lives").session_id, id);
     }
 }
@@ -512,7 +516,7 @@ async fn a_member_says_how_far_it_is() {
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        eventually("it has the node", PATIENCE, async || {
+        eventually("it has the node", WAIT_TIMEOUT, async || {
             (server.last_zxid() >= written).then_some(())
         })
         .await;
@@ -521,18 +525,20 @@ async fn a_member_says_how_far_it_is() {
     }
 }
 
-/// What the tests of `chosen_server` rely on with `ZK_TEST_SERVER=mortal-leaders`: a client of a member that lives loses no connection and no
+/// What the tests of `conformance` rely on with `ZK_TEST_SERVER=leader-churn`: a client of a member that lives loses no connection and no
 /// request, whoever leads.
 #[tokio::test]
 async fn who_is_at_a_member_that_lives_does_not_notice_that_leaders_die() {
-    let start = || Members::start_with_mortal_leaders(&Options::default(), Disks::Simulated);
+    let start = || EmbeddedEnsemble::start_with_leader_churn(&Options::default(), Disks::Simulated);
     let members = blocking(start).await;
     let members = members.unwrap();
     let client = Client::connect(members.addr().to_string()).await.unwrap();
     let client = client.without_retries();
     let mut version = client.create("/a", "").await.unwrap().stat.version;
-    while members.killed() < 5 {
-        let written = soon(client.set_data("/a", "").send()).await.unwrap();
+    while members.leaders_killed() < 5 {
+        let written = with_timeout(client.set_data("/a", "").send())
+            .await
+            .unwrap();
         assert_eq!(written.version, version + 1);
         version = written.version;
     }
@@ -586,14 +592,14 @@ async fn members_say_who_leads() {
         }
         Some(leader)
     };
-    let leader = eventually("all say what they are", PATIENCE, all_say_so).await;
+    let leader = eventually("all say what they are", WAIT_TIMEOUT, all_say_so).await;
     for member in (0..3).filter(|member| *member != leader) {
         ensemble.kill(member).await;
     }
     let silent = "This ZooKeeper instance is not currently serving requests\n";
     eventually(
         "the observer says that it does not serve",
-        PATIENCE,
+        WAIT_TIMEOUT,
         async || (ask(&ensemble, 3, "srvr").await == silent).then_some(()),
     )
     .await;

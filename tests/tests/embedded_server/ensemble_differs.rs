@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use tests::ensemble::World;
-use tests::ensemble::alter::Alter;
-use tests::ensemble::clients::{Book, Client, REGISTER};
+use tests::sim::World;
+use tests::sim::clients::{Client, REGISTER, SharedState};
+use tests::sim::tamper::Tamper;
 use zk_server_lite::time::Time;
 
 /// Three members with clients, which serve.
 struct Service {
     world: World,
     clients: Vec<Client>,
-    book: Book,
+    book: SharedState,
 }
 
 impl Service {
@@ -20,11 +20,11 @@ impl Service {
         let mut service = Self {
             world: World::new(seed, 3, 0),
             clients: clients.collect(),
-            book: Book::default(),
+            book: SharedState::default(),
         };
         service.until("all serve, and clients write", |service| {
             let mut clients = service.clients.iter();
-            service.serve() && clients.all(|client| client.is_served(Time::default()))
+            service.serve() && clients.all(|client| client.has_acked_write_since(Time::default()))
         });
         service
     }
@@ -46,7 +46,11 @@ impl Service {
     }
 
     fn serve(&self) -> bool {
-        (0..3).all(|at| self.world.engine(at).is_some_and(|engine| engine.serves()))
+        (0..3).all(|at| {
+            self.world
+                .engine(at)
+                .is_some_and(|engine| engine.is_serving())
+        })
     }
 
     fn mismatches(&self, at: usize) -> u64 {
@@ -55,7 +59,7 @@ impl Service {
 
     /// How often the state of a member was replaced.
     fn images(&self, at: usize) -> u64 {
-        self.world.engine(at).unwrap().replaced()
+        self.world.engine(at).unwrap().state_generation()
     }
 
     /// Once nobody writes any more.
@@ -79,13 +83,13 @@ fn a_member_whose_tree_differs_has_it_replaced_while_the_others_go_on() {
         let mut service = Service::start(seed);
         let leader = service.world.leader().unwrap();
         let follower = (leader + 1) % 3;
-        service.world.altered = Some((follower, Alter::Data));
+        service.world.tampered = Some((follower, Tamper::Data));
         service.until("the member finds out", |service| {
             service.mismatches(follower) > 0
         });
-        let answers = service.book.answers;
+        let answers = service.book.replies;
         service.until("it serves again, and the others go on", |service| {
-            let goes_on = service.book.answers > answers;
+            let goes_on = service.book.replies > answers;
             service.serve() && service.images(follower) > 1 && goes_on
         });
         assert_eq!(service.world.leader(), Some(leader), "seed {seed}");
@@ -102,7 +106,7 @@ fn fs_s35_a_member_that_an_image_does_not_help_takes_one_and_serves() {
     let mut service = Service::start(1);
     let leader = service.world.leader().unwrap();
     let follower = (leader + 1) % 3;
-    service.world.altered = Some((follower, Alter::Digests));
+    service.world.tampered = Some((follower, Tamper::Digests));
     service.until("the image did not help", |service| {
         service.serve() && service.images(follower) > 1 && service.mismatches(follower) > 100
     });

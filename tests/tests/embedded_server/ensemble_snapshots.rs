@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use testkit::wait::soon;
+use testkit::wait::with_timeout;
 use zk_client::Client;
 use zk_server_lite::ZkEnsemble;
 
@@ -32,7 +32,7 @@ async fn a_member_takes_snapshots_and_starts_from_them() {
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.restart(member).await.unwrap();
-        ensemble.wait_until_served().await;
+        ensemble.wait_until_serving().await;
     }
     client.sync("/").await.unwrap();
     let children = client.get_children("/").await.unwrap();
@@ -61,7 +61,7 @@ async fn a_member_that_is_often_restarted_takes_snapshots() {
         }
         ensemble.kill(0).await;
         ensemble.restart(0).await.unwrap();
-        ensemble.wait_until_served().await;
+        ensemble.wait_until_serving().await;
         starts += 1;
         assert!(starts < 20, "no snapshot after {starts} starts");
     }
@@ -69,7 +69,7 @@ async fn a_member_that_is_often_restarted_takes_snapshots() {
 
 #[tokio::test]
 async fn one_member_is_an_ensemble() {
-    let ensemble = soon(ZkEnsemble::start(1)).await.unwrap();
+    let ensemble = with_timeout(ZkEnsemble::start(1)).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/alone", "").await.unwrap();
     assert_eq!(ensemble.leader(), Some(0));
@@ -98,7 +98,7 @@ async fn all_members_count_for_quotas() {
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         client.create(format!("/q/{member}"), "abc").await.unwrap();
         ensemble.restart(member).await.unwrap();
-        ensemble.wait_until_served().await;
+        ensemble.wait_until_serving().await;
     }
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/q/last", "abc").await.unwrap();

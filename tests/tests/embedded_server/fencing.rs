@@ -1,10 +1,10 @@
 //! A session's requests stay ordered across its connections to an ensemble.
 
 use testkit::raw::{self, RawConnection};
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::fencing;
 use tests::mixed::Kind::Ours;
-use tests::mixed::Mixed;
+use tests::mixed::MixedEnsemble;
 use zk_client::Client;
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode};
@@ -12,35 +12,35 @@ use zk_server_lite::ZkEnsemble;
 
 #[tokio::test]
 async fn delayed_write_does_not_commit_after_a_leader_change() {
-    let mut ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    let mut ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
 
 #[tokio::test]
 async fn reconnected_client_sees_its_write_in_flight() {
-    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..2 {
-        fencing::reconnect_with_a_write_in_flight(&ensemble, to).await;
+        fencing::reconnect_with_write_in_flight(&ensemble, to).await;
     }
 }
 
 #[tokio::test]
 async fn write_pipelined_on_an_abandoned_handshake_does_not_commit() {
-    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..3 {
-        fencing::delayed_handshake_with_a_pipelined_write(&ensemble, to).await;
+        fencing::delayed_handshake_with_pipelined_write(&ensemble, to).await;
     }
 }
 
 #[tokio::test]
 async fn pipelined_write_is_rejected_by_a_member_that_did_not_apply_the_move() {
-    let mut ensemble = Mixed::start(None, &[Ours; 3], 0).await;
-    fencing::delayed_handshake_after_a_snapshot(&mut ensemble).await;
+    let mut ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
+    fencing::delayed_handshake_after_snap_sync(&mut ensemble).await;
 }
 
 #[tokio::test]
 async fn pipelined_write_is_rejected_when_handshakes_share_one_move() {
-    let ensemble = Mixed::start(None, &[Ours; 3], 0).await;
+    let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
 
@@ -48,7 +48,7 @@ async fn pipelined_write_is_rejected_when_handshakes_share_one_move() {
 #[tokio::test]
 async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    let leader = soon(ensemble.wait_for_leader()).await;
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (stale, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let addr = |member| ensemble.member(member).unwrap().addr().unwrap();
     let (first, second) = (addr(stale), addr(other));
@@ -65,7 +65,7 @@ async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() 
         new
     })
     .await;
-    eventually("the member enters LOOKING", PATIENCE, async || {
+    eventually("the member enters LOOKING", WAIT_TIMEOUT, async || {
         let reply = blocking(move || raw::four_letter(first, "srvr").unwrap()).await;
         (!reply.contains("Mode: ")).then_some(())
     })

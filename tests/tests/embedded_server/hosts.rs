@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use testkit::raw::four_letter;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::{Client, CreateMode, Error, ErrorKind, HostsError};
 use zk_server_lite::ZkEnsemble;
 
@@ -24,7 +24,7 @@ async fn member_of(ensemble: &ZkEnsemble, client: &Client) -> Option<usize> {
 }
 
 async fn until_at(ensemble: &ZkEnsemble, client: &Client, member: usize) {
-    eventually("the client is at that member", PATIENCE, async || {
+    eventually("the client is at that member", WAIT_TIMEOUT, async || {
         (member_of(ensemble, client).await == Some(member)).then_some(())
     })
     .await;
@@ -62,7 +62,7 @@ async fn a_client_moves_with_its_session_and_none_of_its_writes_fails() {
     ends.store(true, Ordering::Relaxed);
     let mut written = 0;
     for writer in writers {
-        written += soon(writer).await.unwrap().expect("a write");
+        written += with_timeout(writer).await.unwrap().expect("a write");
     }
     assert_eq!(client.session_id(), session);
     let all = client.get_children("/all").await.unwrap();
@@ -87,7 +87,7 @@ async fn a_client_learns_from_the_ensemble_which_members_there_are() {
         .connect()
         .await
         .unwrap();
-    eventually("all members are known", PATIENCE, async || {
+    eventually("all members are known", WAIT_TIMEOUT, async || {
         (client.hosts().len() == 4).then_some(())
     })
     .await;
@@ -120,7 +120,7 @@ async fn a_list_that_cannot_be_meant_changes_nothing() {
                 let ErrorKind::BadHosts(why) = error.kind() else {
                     panic!("{error}");
                 };
-                let is_chroot = matches!(why, HostsError::OtherChroot(..));
+                let is_chroot = matches!(why, HostsError::ChrootMismatch(..));
                 assert_eq!(is_chroot, !list.is_empty());
             }
             Ok(()) => assert!(!is_refused, "{list}"),

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use testkit::wait::{PATIENCE, eventually, soon};
-use tests::recipe::{Held as _, Latches, Queueing, Selectors, nodes};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe::{Held as _, LatchRecipe, LockRecipe, SelectorRecipe, node_count};
 use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{
@@ -32,14 +32,14 @@ check! {
     write_lock: InterProcessReadWriteLock, 1;
     semaphore_mutex: InterProcessSemaphoreMutex, 1;
     multi_lock: InterProcessMultiLock, 1;
-    latch: Latches, 1;
-    selector: Selectors, 1;
+    latch: LatchRecipe, 1;
+    selector: SelectorRecipe, 1;
     semaphore: InterProcessSemaphoreV2, 3;
     read_lock: ReadLock, CLIENTS;
 }
 
-async fn leaders_are_killed<R: Queueing>(at_once: usize) {
-    let mut ensemble = soon(ZkEnsemble::start(3)).await.unwrap();
+async fn leaders_are_killed<R: LockRecipe>(at_once: usize) {
+    let mut ensemble = with_timeout(ZkEnsemble::start(3)).await.unwrap();
     let inside = Arc::new(AtomicUsize::new(0));
     let is_over = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
@@ -50,30 +50,30 @@ async fn leaders_are_killed<R: Queueing>(at_once: usize) {
             let recipe = R::on(&client, "/recipe");
             let mut turns = 0;
             while !is_over.load(Ordering::Acquire) {
-                let held = soon(recipe.take()).await.unwrap();
+                let held = with_timeout(recipe.acquire()).await.unwrap();
                 let others = inside.fetch_add(1, Ordering::SeqCst);
                 assert!(others < at_once, "{} hold", others + 1);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
-                soon(held.release()).await.unwrap();
+                with_timeout(held.release()).await.unwrap();
                 turns += 1;
             }
             turns
         });
     }
     for _ in 0..3 {
-        let leader = soon(ensemble.wait_for_leader()).await;
-        soon(ensemble.kill(leader)).await;
-        soon(ensemble.wait_for_leader()).await;
+        let leader = with_timeout(ensemble.wait_for_leader()).await;
+        with_timeout(ensemble.kill(leader)).await;
+        with_timeout(ensemble.wait_for_leader()).await;
         ensemble.restart(leader).await.unwrap();
-        soon(ensemble.wait_until_served()).await;
+        with_timeout(ensemble.wait_until_serving()).await;
     }
     is_over.store(true, Ordering::Release);
     let turns = tasks.join_all().await;
     assert!(turns.iter().all(|turns| *turns > 0), "{turns:?}");
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
-    eventually("no nodes", PATIENCE, async || {
-        (nodes::<R>(&client, "/recipe").await == 0).then_some(())
+    eventually("no nodes", WAIT_TIMEOUT, async || {
+        (node_count::<R>(&client, "/recipe").await == 0).then_some(())
     })
     .await;
 }

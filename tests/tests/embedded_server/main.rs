@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod barriers;
-mod election_storm;
+mod election_chaos;
 mod engine_golden;
 mod ensemble;
 mod ensemble_differs;
@@ -12,10 +12,10 @@ mod fencing;
 mod hosts;
 mod leaders_killed;
 mod mutex;
+mod mutex_chaos;
 mod on_network;
 mod paused;
 mod queues;
 mod refusals;
 mod safety_deadline;
-mod storm;
 mod transactions;

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use testkit::cancel::drop_after;
 use testkit::seed;
-use testkit::wait::{PATIENCE, eventually, soon};
-use tests::recipe_fixture::{LONG, SHORT, connect, until_state};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, connect, wait_state};
 use zk_client::{Client, SessionState};
 use zk_proto::{OpCode, SessionId};
-use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, Loss};
-use zk_server_lite::{AfterSwallow, Operation, ZkServer};
+use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
+use zk_server_lite::{AfterDrop, Operation, ZkServer};
 
 const PATH: &str = "/locks/a";
 
@@ -55,7 +55,7 @@ async fn children(client: &Client) -> usize {
 }
 
 async fn until_clean(client: &Client) {
-    eventually("no children", PATIENCE, async || {
+    eventually("no children", WAIT_TIMEOUT, async || {
         (children(client).await == 0).then_some(())
     })
     .await;
@@ -65,23 +65,23 @@ async fn until_clean(client: &Client) {
 #[tokio::test(start_paused = true)]
 async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
     let server = server().await;
-    let watcher = paused_client(&server, LONG).await;
-    let client = paused_client(&server, SHORT).await;
-    soon(mutex(&client).acquire())
+    let watcher = paused_client(&server, LONG_SESSION).await;
+    let client = paused_client(&server, SHORT_SESSION).await;
+    with_timeout(mutex(&client).acquire())
         .await
         .unwrap()
         .release()
         .await
         .unwrap();
-    for after in [AfterSwallow::Cut, AfterSwallow::Silence] {
-        server.swallow_next_reply(Operation::Create, after);
-        let guard = soon(mutex(&client).acquire()).await.unwrap();
+    for after in [AfterDrop::Close, AfterDrop::Blackhole] {
+        server.drop_next_reply(Operation::Create, after);
+        let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
         assert_eq!(children(&watcher).await, 1);
         assert!(guard.is_held());
         guard.release().await.unwrap();
-        server.swallow_next_reply(Operation::Delete, after);
-        let guard = soon(mutex(&client).acquire()).await.unwrap();
-        soon(guard.release()).await.unwrap();
+        server.drop_next_reply(Operation::Delete, after);
+        let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
         assert_eq!(children(&watcher).await, 0);
     }
 }
@@ -91,12 +91,12 @@ async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
 #[tokio::test(start_paused = true)]
 async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
     let server = server().await;
-    let holder = paused_client(&server, SHORT).await;
-    let guard = soon(mutex(&holder).acquire()).await.unwrap();
+    let holder = paused_client(&server, SHORT_SESSION).await;
+    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     assert!(guard.is_held());
-    stall(SHORT * 2).await;
+    stall(SHORT_SESSION * 2).await;
     // The session's task and the guard's share this thread: neither has run since.
-    assert_eq!(guard.state(), HoldState::Lost(Loss::SessionEnded));
+    assert_eq!(guard.state(), HoldState::Lost(LossReason::SessionEnded));
     let began = AtomicBool::new(false);
     let work = guard.run(async { began.store(true, Ordering::SeqCst) });
     assert!(work.await.unwrap_err().is_lost());
@@ -108,28 +108,28 @@ async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
 #[tokio::test(start_paused = true)]
 async fn a_loss_does_not_become_a_release_when_the_guard_is_dropped() {
     let server = server().await;
-    let holder = paused_client(&server, SHORT).await;
-    let guard = soon(mutex(&holder).acquire()).await.unwrap();
+    let holder = paused_client(&server, SHORT_SESSION).await;
+    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     let watcher = guard.watcher();
-    stall(SHORT * 2).await;
+    stall(SHORT_SESSION * 2).await;
     // The keeper shares this thread, and has not run since.
-    assert_eq!(watcher.state(), HoldState::Lost(Loss::SessionEnded));
+    assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
     drop(guard);
-    assert_eq!(watcher.state(), HoldState::Lost(Loss::SessionEnded));
+    assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
 }
 
 /// Work that blocks its thread cannot be stopped; what comes of it does not count once another may have been at work.
 #[tokio::test(start_paused = true)]
 async fn work_that_blocks_its_thread_beyond_its_session_is_no_success() {
     let server = server().await;
-    for (pause, is_lost) in [(SHORT * 7 / 6, false), (SHORT * 2, true)] {
-        let holder = paused_client(&server, SHORT).await;
-        let guard = soon(mutex(&holder).acquire()).await.unwrap();
+    for (pause, is_lost) in [(SHORT_SESSION * 7 / 6, false), (SHORT_SESSION * 2, true)] {
+        let holder = paused_client(&server, SHORT_SESSION).await;
+        let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
         let work = guard.run(stall(pause));
         let error = work.await.unwrap_err();
         assert_eq!(error.is_lost(), is_lost, "{error}");
         assert!(
-            is_lost || matches!(error.kind(), ErrorKind::Unsafe),
+            is_lost || matches!(error.kind(), ErrorKind::MayHaveExpired),
             "{error}"
         );
         drop(guard);
@@ -146,18 +146,18 @@ async fn stall(pause: Duration) {
 #[tokio::test(start_paused = true)]
 async fn a_frozen_server_is_doubt_and_then_a_loss() {
     let server = server().await;
-    let holder = paused_client(&server, SHORT).await;
-    let guard = soon(mutex(&holder).acquire()).await.unwrap();
+    let holder = paused_client(&server, SHORT_SESSION).await;
+    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     let mut states = guard.state_changes();
-    server.freeze();
-    soon(states.wait_for(|state| *state == HoldState::Suspended))
+    server.pause();
+    with_timeout(states.wait_for(|state| *state == HoldState::Suspended))
         .await
         .unwrap();
     assert!(!guard.is_held());
-    assert_eq!(soon(guard.lost()).await, Loss::SessionEnded);
-    server.thaw();
-    until_state(&holder, SessionState::is_connected).await;
-    let next = soon(mutex(&holder).acquire()).await.unwrap();
+    assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
+    server.resume();
+    wait_state(&holder, SessionState::is_connected).await;
+    let next = with_timeout(mutex(&holder).acquire()).await.unwrap();
     assert_ne!(next.session_id(), guard.session_id());
     next.release().await.unwrap();
 }
@@ -169,9 +169,9 @@ async fn an_uncontended_pair_costs_four_requests() {
     let proxy = testkit::proxy::Proxy::start(server.addr().unwrap())
         .await
         .unwrap();
-    let client = connect(proxy.addr(), LONG).await;
+    let client = connect(proxy.addr(), LONG_SESSION).await;
     let mutex = mutex(&client);
-    soon(mutex.acquire())
+    with_timeout(mutex.acquire())
         .await
         .unwrap()
         .release()
@@ -179,7 +179,7 @@ async fn an_uncontended_pair_costs_four_requests() {
         .unwrap();
     let before = proxy.requests().len();
     for _ in 0..20 {
-        soon(mutex.acquire())
+        with_timeout(mutex.acquire())
             .await
             .unwrap()
             .release()
@@ -201,15 +201,15 @@ async fn an_uncontended_pair_costs_four_requests() {
 #[tokio::test]
 async fn curator_79_dropped_between_any_two_late_replies() {
     let server = server().await;
-    let watcher = client(&server, LONG).await;
-    let client = client(&server, LONG).await;
+    let watcher = client(&server, LONG_SESSION).await;
+    let client = client(&server, LONG_SESSION).await;
     for polls in 1.. {
-        let holder = soon(mutex(&watcher).acquire()).await.unwrap();
+        let holder = with_timeout(mutex(&watcher).acquire()).await.unwrap();
         server.delay_replies(Operation::Any, Duration::from_millis(3));
         let mutex = mutex(&client);
         let acquire = async {
             let let_go = async {
-                eventually("two in the queue", PATIENCE, async || {
+                eventually("two in the queue", WAIT_TIMEOUT, async || {
                     (children(&watcher).await == 2).then_some(())
                 })
                 .await;
@@ -217,10 +217,10 @@ async fn curator_79_dropped_between_any_two_late_replies() {
             };
             tokio::join!(mutex.acquire(), let_go).0
         };
-        let done = soon(drop_after(acquire, polls)).await;
+        let done = with_timeout(drop_after(acquire, polls)).await;
         let finished = done.is_some();
         drop(done);
-        server.end_faults();
+        server.clear_faults();
         until_clean(&watcher).await;
         if finished {
             assert!(polls > 2, "nothing was swept");
@@ -290,26 +290,29 @@ async fn random_faults_never_let_two_live_sessions_in() {
     let mut random = fastrand::Rng::with_seed(seed ^ 0xfa17);
     let started = Instant::now();
     while running.load(Ordering::SeqCst) > 0 {
-        assert!(started.elapsed() < PATIENCE * 2, "no progress; seed {seed}");
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT * 2,
+            "no progress; seed {seed}"
+        );
         // Safety under faults first, then they stop, and everybody must come to an end.
         if started.elapsed() < Duration::from_secs(3) {
             let sessions = server.sessions();
             let victim = random.choice(sessions);
             match (random.u8(..6), victim) {
                 (0 | 1, Some(victim)) => drop(server.expire_session(victim)),
-                (2, Some(victim)) => drop(server.cut_connection(victim)),
-                (3, _) => drop(server.swallow_next_reply(Operation::Create, AfterSwallow::Cut)),
-                (4, _) => drop(server.swallow_next_reply(Operation::Delete, AfterSwallow::Cut)),
-                _ => drop(server.swallow_next_reply(Operation::GetData, AfterSwallow::Cut)),
+                (2, Some(victim)) => drop(server.drop_connection(victim)),
+                (3, _) => drop(server.drop_next_reply(Operation::Create, AfterDrop::Close)),
+                (4, _) => drop(server.drop_next_reply(Operation::Delete, AfterDrop::Close)),
+                _ => drop(server.drop_next_reply(Operation::GetData, AfterDrop::Close)),
             }
         } else {
             // Also those that have not met their request: a client to which each costs a connection waits longer each time.
-            server.end_faults();
+            server.clear_faults();
         }
         tokio::time::sleep(Duration::from_millis(random.u64(1..30))).await;
     }
     for task in tasks {
-        soon(task).await.unwrap();
+        with_timeout(task).await.unwrap();
     }
     let (grants, losses) = {
         let register = register.lock().unwrap();
@@ -317,7 +320,7 @@ async fn random_faults_never_let_two_live_sessions_in() {
     };
     println!("{grants} grants, {losses} losses");
     assert!(grants > 10, "seed {seed}");
-    let watcher = client(&server, LONG).await;
+    let watcher = client(&server, LONG_SESSION).await;
     until_clean(&watcher).await;
 }
 
@@ -349,7 +352,7 @@ fn leave(register: &Mutex<Register>, token: u64, state: HoldState) -> bool {
 #[tokio::test(start_paused = true)]
 async fn work_that_blocks_its_runtime_is_named_as_the_cause() {
     let server = server().await;
-    let client = paused_client(&server, SHORT).await;
+    let client = paused_client(&server, SHORT_SESSION).await;
     let guard = mutex(&client).acquire().await.unwrap();
     let work = stall(client.safe_for());
     let error = guard.run(work).await.unwrap_err();

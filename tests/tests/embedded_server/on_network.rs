@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use testkit::raw::four_letter;
-use testkit::wait::{blocking, soon};
-use tests::mixed::{Kind, Mixed};
-use tests::promises;
+use testkit::wait::{blocking, with_timeout};
+use tests::guarantees;
+use tests::mixed::{Kind, MixedEnsemble};
 use zk_client::Client;
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 
@@ -15,23 +15,23 @@ const THREE: [Kind; 3] = [Kind::Process; 3];
 
 #[tokio::test]
 async fn a_leader_that_is_killed_costs_its_followers_clients_nothing() {
-    promises::a_killed_leader_costs_clients_nothing(None, &THREE).await;
+    guarantees::clients_stay_connected_when_leader_is_killed(None, &THREE).await;
 }
 
 #[tokio::test]
 async fn a_leader_that_stands_still_is_replaced() {
-    promises::a_silent_leader_is_replaced(None, &THREE).await;
+    guarantees::paused_leader_is_replaced(None, &THREE).await;
 }
 
 #[tokio::test]
 async fn a_member_without_a_disk_elects_nobody() {
-    promises::a_lost_disk_elects_nobody(None, &THREE).await;
+    guarantees::wiped_member_does_not_form_quorum(None, &THREE).await;
 }
 
 /// M9, M12 for the ports of members: whoever talks nonsense there, or nothing, is in nobody's way.
 #[tokio::test]
 async fn fs_m9_strangers_at_the_ports_for_members_disturb_nobody() {
-    let ensemble = Mixed::start(None, &THREE, 0).await;
+    let ensemble = MixedEnsemble::start(None, &THREE, 0).await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
     client.create("/a", "").await.unwrap();
     let hostile: [&[u8]; 6] = [
@@ -46,7 +46,7 @@ async fn fs_m9_strangers_at_the_ports_for_members_disturb_nobody() {
     ];
     let mut open = Vec::new();
     for member in 0..3 {
-        for port in ensemble.peer_ports(member) {
+        for port in ensemble.peer_addrs(member) {
             for round in 0..20 {
                 let mut stream = TcpStream::connect(port).unwrap();
                 // It may be closed already.
@@ -56,18 +56,20 @@ async fn fs_m9_strangers_at_the_ports_for_members_disturb_nobody() {
         }
     }
     for version in 1..100 {
-        let written = soon(client.set_data("/a", "x").send()).await.unwrap();
+        let written = with_timeout(client.set_data("/a", "x").send())
+            .await
+            .unwrap();
         assert_eq!(written.version, version);
     }
-    assert_eq!(ensemble.until_all_serve().await, 2);
+    assert_eq!(ensemble.wait_all_serving().await, 2);
     assert!(client.state().is_connected());
 }
 
 /// The others begin with nothing. Only one of them is told that this is right: so they cannot lead without the data, however late that comes.
 #[tokio::test]
 async fn a_server_that_ran_alone_grows_into_an_ensemble() {
-    let mut ensemble = Mixed::prepare("", None, 3, 0);
-    let data = ensemble.data(0);
+    let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
+    let data = ensemble.data_dir(0);
     let alone = format!("dataDir={}\nclientPort=0\n", data.display());
     let alone = ZkServerBuilder::from_config(zoo_cfg::parse(&alone).config.unwrap());
     let alone: ZkServer = alone.start().await.unwrap();
@@ -75,15 +77,15 @@ async fn a_server_that_ran_alone_grows_into_an_ensemble() {
     client.create("/a", "old").await.unwrap();
     client.close().await.unwrap();
     alone.stop().await;
-    std::fs::write(ensemble.data(1).join("initialize"), "").unwrap();
+    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
     for member in [1, 2] {
-        ensemble.run(member, Kind::Process).await;
+        ensemble.start_member(member, Kind::Process).await;
     }
     let asked = Client::builder(ensemble.addr(2)).unwrap();
-    let asked = asked.connect_patience(Duration::from_secs(3));
+    let asked = asked.connection_timeout(Duration::from_secs(3));
     assert!(asked.connect().await.is_err(), "they lead without the data");
-    ensemble.run(0, Kind::Process).await;
-    let leader = ensemble.until_all_serve().await;
+    ensemble.start_member(0, Kind::Process).await;
+    let leader = ensemble.wait_all_serving().await;
     assert_eq!(leader, 0, "it has the history");
     for member in 0..3 {
         let client = Client::connect(ensemble.addr(member)).await.unwrap();

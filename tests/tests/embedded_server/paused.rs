@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tests::backend::Connect as _;
-use tests::recipe_fixture::until_state;
-use tests::simulated::Simulated;
+use tests::recipe_fixture::wait_state;
+use tests::simulated::SimulatedServer;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorKind, SessionState};
 use zk_recipes::DistributedDoubleBarrier;
@@ -48,14 +48,14 @@ async fn a_session_that_is_cut_off_ends_when_its_timeout_is_over() {
     let node = one.create("/here", "").mode(CreateMode::Ephemeral);
     node.await.unwrap();
     let begun = Instant::now();
-    server.freeze_session(one.session_id());
+    server.pause_session(one.session_id());
     while two.exists("/here").await.unwrap().is_some() {
         sleep(Duration::from_millis(10)).await;
     }
     let ended = begun.elapsed();
     assert!(TIMEOUT <= ended && ended < TIMEOUT * 3 / 2, "{ended:?}");
-    server.thaw();
-    until_state(&one, SessionState::is_connected).await;
+    server.resume();
+    wait_state(&one, SessionState::is_connected).await;
 }
 
 /// However the test lets time pass: in one leap, or in steps.
@@ -66,7 +66,7 @@ async fn a_silent_session_is_over_a_tick_after_its_timeout() {
         let server = ZkServer::start().await.unwrap();
         let (client, other) = (client(&server).await, client(&server).await);
         let session = client.session_id();
-        server.freeze_session(session);
+        server.pause_session(session);
         let begun = Instant::now();
         while begun.elapsed() < TIMEOUT {
             assert!(server.sessions().contains(&session));
@@ -87,7 +87,7 @@ async fn clients_come_back_to_a_server_that_was_restarted() {
     assert_eq!(&client.get_data("/a").await.unwrap().data[..], b"kept");
     let late = server.delay_replies(Operation::GetData, Duration::from_millis(5));
     client.get_data("/a").await.unwrap();
-    assert!(late.happened());
+    assert!(late.triggered());
     drop(server);
     let begun = Instant::now();
     let error = client.get_data("/a").await.unwrap_err();
@@ -111,26 +111,26 @@ async fn without_a_way_inside_the_process_the_error_says_what_to_do() {
 /// To be cut off with a server is to be cut off: a member waits for one that takes writes, and leaves nothing behind.
 #[tokio::test(start_paused = true)]
 async fn a_member_of_a_double_barrier_waits_for_a_server_that_takes_writes() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     let cut_off = async || {
-        wire.pretend_read_only(true);
-        wire.cut();
+        wire.emulate_read_only(true);
+        wire.disconnect_all();
         let read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
-        until_state(&client, read_only).await;
+        wait_state(&client, read_only).await;
     };
     let back = async || {
         sleep(TIMEOUT / 2).await;
-        wire.pretend_read_only(false);
-        wire.cut();
+        wire.emulate_read_only(false);
+        wire.disconnect_all();
     };
     let barrier = DistributedDoubleBarrier::new(&client, "/gate", 1).unwrap();
     cut_off().await;
     let (inside, ()) = tokio::join!(barrier.enter(), back());
     let inside = inside.unwrap();
-    until_state(&client, SessionState::is_connected).await;
+    wait_state(&client, SessionState::is_connected).await;
     cut_off().await;
     let (left, ()) = tokio::join!(inside.leave(), back());
     left.unwrap();
@@ -142,9 +142,9 @@ async fn a_member_of_a_double_barrier_waits_for_a_server_that_takes_writes() {
 #[tokio::test(start_paused = true)]
 async fn real_time_does_not_expire_a_session_on_a_paused_clock() {
     let session_timeout = Duration::from_millis(50);
-    let server = Simulated::start(Duration::from_millis(10));
+    let server = SimulatedServer::start(Duration::from_millis(10));
     let builder = server.proxy().builder(session_timeout);
-    let client = builder.connect_patience(Duration::from_secs(1)).connect();
+    let client = builder.connection_timeout(Duration::from_secs(1)).connect();
     let client = client.await.unwrap();
     let state = client.state();
     // Several of the watchdog's periods, which are an eighth of the connection timeout.

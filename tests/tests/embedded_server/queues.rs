@@ -7,16 +7,16 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::scaled;
-use testkit::wait::{eventually, soon};
+use testkit::wait::{eventually, with_timeout};
 use tests::backend::Connect as _;
-use tests::simulated::Simulated;
-use tests::work::{SharedBook, work};
+use tests::queue_workload::{SharedLedger, run_consumer};
+use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Acl, Client, Id, Perms, SessionState};
 use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
 
-use super::storm::{STEP, TIMEOUT, ms, run_time, weather};
+use super::mutex_chaos::{STEP, TIMEOUT, ms, run_time, weather};
 use testkit::seed;
 
 const PATH: &str = "/queues/a";
@@ -67,8 +67,8 @@ async fn produce(queue: DistributedQueue, number: u64, mut random: fastrand::Rng
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_work() {
     let seed = seed();
-    let server = Simulated::start(Duration::from_millis(100));
-    let book = SharedBook::default();
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let book = SharedLedger::default();
     let (mut weathers, mut workers, mut producers) = (Vec::new(), JoinSet::new(), JoinSet::new());
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
@@ -83,7 +83,7 @@ async fn an_hour_of_work() {
         // Two of one session each.
         for _ in 0..2 {
             let (consumer, longest) = (queue.consume(), Duration::from_secs(5));
-            workers.spawn(work(consumer, book.clone(), random.fork(), longest));
+            workers.spawn(run_consumer(consumer, book.clone(), random.fork(), longest));
         }
         producers.spawn(produce(queue, number, random.fork()));
     }
@@ -100,10 +100,10 @@ async fn an_hour_of_work() {
         .unwrap_or_else(|_| panic!("a producer hangs; seed {seed}"));
     for (wire, weather) in weathers {
         weather.abort();
-        wire.silence(false);
-        wire.pretend_read_only(false);
+        wire.blackhole(false);
+        wire.emulate_read_only(false);
         wire.latency(Duration::from_millis(1));
-        wire.cut();
+        wire.disconnect_all();
     }
     let watcher = server.proxy().client(TIMEOUT).await;
     let children = async |path: &str| match watcher.get_children(path).await {
@@ -132,22 +132,25 @@ async fn an_hour_of_work() {
     }
     workers.shutdown().await;
     {
-        let book = book.read();
+        let book = book.lock();
         println!(
             "{} done of {}, {} unsure",
-            book.done.len(),
+            book.acked.len(),
             sure.len(),
-            book.unsure.len()
+            book.in_doubt.len()
         );
         assert!(
-            book.done.len() > scaled(50, 500),
+            book.acked.len() > scaled(50, 500),
             "{}; seed {seed}",
-            book.done.len()
+            book.acked.len()
         );
-        let lost: Vec<_> = sure.iter().filter(|item| !book.was_done(item)).collect();
+        let lost: Vec<_> = sure
+            .iter()
+            .filter(|item| !book.may_be_acked(item))
+            .collect();
         assert!(lost.is_empty(), "{lost:?} are lost; seed {seed}");
         assert!(
-            book.done
+            book.acked
                 .iter()
                 .all(|item| sure.contains(item) || unsure.contains(item))
         );
@@ -165,8 +168,8 @@ async fn an_hour_of_work() {
 }
 
 /// A server, and a client that takes one without writes where there is no other.
-async fn simulated() -> (Simulated, Proxy, Client) {
-    let server = Simulated::start(Duration::from_millis(100));
+async fn simulated() -> (SimulatedServer, Proxy, Client) {
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
@@ -182,8 +185,8 @@ fn leave_read_only(wire: &Proxy, client: &Client) {
             ..
         }
     ));
-    wire.pretend_read_only(false);
-    wire.cut();
+    wire.emulate_read_only(false);
+    wire.disconnect_all();
 }
 
 /// The request that gives an item back is lost on its way, and the next server is cut off from its ensemble: that one can neither tell whether
@@ -200,8 +203,8 @@ async fn an_item_is_given_back_after_a_server_that_takes_no_writes() {
     wire.latency(Duration::from_secs(1));
     drop((delivery, consumer));
     tokio::time::sleep(Duration::from_millis(500)).await;
-    wire.pretend_read_only(true);
-    wire.cut();
+    wire.emulate_read_only(true);
+    wire.disconnect_all();
     wire.latency(Duration::from_millis(1));
     tokio::time::sleep(TIMEOUT / 3).await;
     leave_read_only(&wire, &client);
@@ -232,8 +235,8 @@ async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
     let session = client.session_id();
 
     // It hears of the item, and nothing else.
-    wire.cut_after_frames(1);
-    wire.pretend_read_only(true);
+    wire.disconnect_after_frames(1);
+    wire.emulate_read_only(true);
     queue.put("1").await.unwrap();
     let waits = tokio::time::timeout(TIMEOUT / 3, &mut next).await;
     assert!(waits.is_err());
@@ -255,7 +258,7 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
     };
     let mut left = Vec::new();
     for consumes in [false, true] {
-        let server = Simulated::start(Duration::from_millis(100));
+        let server = SimulatedServer::start(Duration::from_millis(100));
         let before = tasks();
         let wire = server.proxy();
         let client = wire.client(TIMEOUT).await;
@@ -266,7 +269,7 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
         if let Some(consumer) = &mut consumer {
             held.push(consumer.next().await.unwrap().unwrap());
         }
-        wire.silence(true);
+        wire.blackhole(true);
         if let Some(consumer) = &mut consumer {
             // It is about to claim the next one, and later to begin anew in another session.
             let next = tokio::time::timeout(TIMEOUT * 2, consumer.next());
@@ -283,7 +286,7 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
     queue.put("1").await.unwrap();
@@ -297,13 +300,13 @@ async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
     let claims = claims.iter().filter(|name| name.starts_with("queue-"));
     assert_eq!(claims.count(), 2, "the second item was not prefetched");
 
-    let second = soon(queue.consume().next()).await;
+    let second = with_timeout(queue.consume().next()).await;
     assert_eq!(second.unwrap().unwrap().data(), "2");
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_consumer_gives_back_prefetched_items() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
     queue.put("1").await.unwrap();
@@ -321,7 +324,7 @@ async fn failed_consumer_gives_back_prefetched_items() {
     let mut consumer = queue.consume();
     let mut sizes = BTreeSet::new();
     for _ in 0..2 {
-        let item = soon(consumer.next()).await.unwrap().unwrap();
+        let item = with_timeout(consumer.next()).await.unwrap().unwrap();
         sizes.insert(item.data().len());
         item.ack().await.unwrap();
     }
@@ -330,7 +333,7 @@ async fn failed_consumer_gives_back_prefetched_items() {
 
 #[tokio::test(start_paused = true)]
 async fn sharded_consumer_polls_the_other_shards_after_one_fails() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     client
         .create("/jobs/queue-a", "")
@@ -363,7 +366,7 @@ async fn sharded_consumer_polls_the_other_shards_after_one_fails() {
     consumer.next().await.unwrap().unwrap_err();
     let started = Instant::now();
     for expected in ["1", "2"] {
-        let item = soon(consumer.next()).await.unwrap().unwrap();
+        let item = with_timeout(consumer.next()).await.unwrap().unwrap();
         assert_eq!(item.data(), expected);
         item.ack().await.unwrap();
     }

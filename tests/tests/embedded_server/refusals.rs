@@ -4,8 +4,8 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use tests::backend::Connect as _;
-use tests::recipe_fixture::until_state;
-use tests::simulated::Simulated;
+use tests::recipe_fixture::wait_state;
+use tests::simulated::SimulatedServer;
 use zk_client::{Acl, Client, CreateMode, Error, Id, Perms, SessionState};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::ZkServer;
@@ -181,13 +181,13 @@ async fn what_the_servers_configuration_refuses() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_cut_off_from_its_ensemble() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let wire = server.proxy();
     let client = wire.client(Duration::from_secs(10)).await;
-    wire.pretend_read_only(true);
-    wire.cut();
+    wire.emulate_read_only(true);
+    wire.disconnect_all();
     let read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
-    until_state(&client, read_only).await;
+    wait_state(&client, read_only).await;
     assert_eq!(
         refused(client.without_retries().create("/a", "").await),
         "create \"/a\": the server is cut off from its ensemble and takes no writes; try again when the client has found \

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use testkit::proxy::HEARTBEAT;
-use testkit::wait::soon;
+use testkit::wait::with_timeout;
 use tests::backend::Connect as _;
 use tests::mixed::Kind::Ours;
 use tests::partitions;
-use tests::simulated::Simulated;
+use tests::simulated::SimulatedServer;
 use tokio::time::sleep;
 use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
 
@@ -32,12 +32,12 @@ async fn holders_stop_in_time_with_a_long_tick() {
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
 async fn work_survives_a_rolling_restart_but_not_a_lost_quorum() {
-    partitions::work_survives_restarts_but_not_a_lost_quorum(None, Ours).await;
+    partitions::work_survives_rolling_restart_but_not_quorum_loss(None, Ours).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn short_holds_need_a_heartbeat_only_after_the_session_was_idle() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     // Otherwise the container is reaped, and creating it again would confirm the session.
@@ -57,7 +57,7 @@ async fn short_holds_need_a_heartbeat_only_after_the_session_was_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn holds_share_one_heartbeat_that_stops_with_the_last() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let semaphore = InterProcessSemaphoreV2::new(&client, "/leases", 20).unwrap();
@@ -74,7 +74,7 @@ async fn holds_share_one_heartbeat_that_stops_with_the_last() {
 /// Each is granted on a session whose evidence has run out while it waited.
 #[tokio::test(start_paused = true)]
 async fn leadership_and_deliveries_are_safe_after_a_long_wait() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let other = server.proxy().client(TIMEOUT).await;
     let client = server.proxy().client(TIMEOUT).await;
 
@@ -102,15 +102,15 @@ async fn leadership_and_deliveries_are_safe_after_a_long_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_stops_work_only_if_it_outlasts_the_deadline() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
-    let guard = soon(mutex.acquire()).await.unwrap();
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
     let outage = async |length| {
-        proxy.silence(true);
+        proxy.blackhole(true);
         sleep(length).await;
-        proxy.silence(false);
+        proxy.blackhole(false);
         sleep(TIMEOUT * 2).await;
     };
     // At every phase of the heartbeat.
@@ -124,14 +124,14 @@ async fn outage_stops_work_only_if_it_outlasts_the_deadline() {
 /// Without failover, the client would notice the dead connection only as the deadline passes.
 #[tokio::test(start_paused = true)]
 async fn work_survives_a_connection_that_dies_silently() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(TIMEOUT / 100);
     let client = proxy.client(TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let guard = mutex.acquire().await.unwrap();
     for phase in 0..20 {
-        proxy.strand();
+        proxy.stall_open_connections();
         let length = TIMEOUT * 2 + TIMEOUT / 60 * phase;
         guard.run(sleep(length)).await.unwrap();
     }
@@ -139,7 +139,7 @@ async fn work_survives_a_connection_that_dies_silently() {
 
 #[tokio::test(start_paused = true)]
 async fn guard_starts_with_a_third_of_the_timeout_after_any_idle_time() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
     let client = proxy.client(TIMEOUT).await;
@@ -154,15 +154,15 @@ async fn guard_starts_with_a_third_of_the_timeout_after_any_idle_time() {
 
 #[tokio::test(start_paused = true)]
 async fn view_of_an_expired_session_is_not_safe_in_the_next() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let session = client.session_id();
     let view = client.with_session(session);
     assert_eq!(view.safe_for(), TIMEOUT);
-    proxy.silence(true);
+    proxy.blackhole(true);
     sleep(TIMEOUT * 2).await;
-    proxy.silence(false);
+    proxy.blackhole(false);
     client.exists("/").await.unwrap();
     assert!(!client.safe_for().is_zero() && view.safe_for().is_zero());
     assert!(!view.wait_until_safe(session).await);

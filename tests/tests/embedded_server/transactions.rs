@@ -10,7 +10,7 @@ use testkit::proxy::Proxy;
 use testkit::scaled;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
-use tests::simulated::Simulated;
+use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -19,9 +19,9 @@ use zk_recipes::{
     TransactionTask,
 };
 
-use super::storm::run_time;
+use super::mutex_chaos::run_time;
 
-use super::storm::{ms, weather};
+use super::mutex_chaos::{ms, weather};
 use testkit::seed;
 
 const PATH: &str = "/shop";
@@ -103,7 +103,7 @@ impl Service {
                 }
                 TransactionTask::Apply(decided) => {
                     self.decide(decided.id(), decided.decision());
-                    decided.applied().await?;
+                    decided.mark_applied().await?;
                 }
             }
         }
@@ -133,7 +133,7 @@ impl Service {
     async fn begin(&mut self, client: &Client, is_over: bool) -> Result<(), Error> {
         let coordinator = TransactionCoordinator::new(client, PATH)?;
         loop {
-            for transaction in coordinator.open().await? {
+            for transaction in coordinator.unfinished().await? {
                 let decision = transaction.decision().await?;
                 self.decide(transaction.id(), &decision);
                 transaction.finish().await?;
@@ -147,7 +147,7 @@ impl Service {
                 disks.begun += 1;
                 disks.begun.to_string()
             };
-            let mut transaction = coordinator.begin(&id).time_limit(TIME_LIMIT);
+            let mut transaction = coordinator.begin(&id).timeout(TIME_LIMIT);
             for name in NAMES {
                 transaction = transaction.participant(name, "");
             }
@@ -159,7 +159,7 @@ impl Service {
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_transactions() {
     let seed = seed();
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let disks = Arc::new(Mutex::new(Disks::default()));
     let (mut weathers, mut participants) = (JoinSet::new(), JoinSet::new());
     let mut service = |number: u64| {
@@ -209,7 +209,7 @@ async fn an_hour_of_transactions() {
     let late = |decision: &TransactionDecision| {
         matches!(
             decision,
-            TransactionDecision::Aborted(AbortReason::NotInTime { .. })
+            TransactionDecision::Aborted(AbortReason::TimedOut { .. })
         )
     };
     let late = count(late);

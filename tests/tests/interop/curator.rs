@@ -10,8 +10,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 use testkit::curator::{Curator, CuratorClient, HeldNode, Recipe};
 use testkit::options::Options;
-use testkit::wait::{PATIENCE, eventually};
-use tests::recipe_fixture::paths;
+use testkit::wait::{WAIT_TIMEOUT, eventually};
+use tests::recipe_fixture::participant_paths;
 use tests::target::{Kind, Target};
 use zk_client::{Client, CreateMode};
 use zk_recipes::{Guard, InterProcessMutex};
@@ -61,7 +61,7 @@ async fn release(guard: Guard) {
 
 /// Takes the lock and creates the witness.
 async fn curator_acquires(curator: &CuratorClient) -> HeldNode {
-    let node = curator.acquire(Recipe::Mutex, LOCK, PATIENCE).await;
+    let node = curator.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
     curator.create(WITNESS).await;
     node.expect("the lock in time")
 }
@@ -72,7 +72,7 @@ async fn curator_releases(curator: &CuratorClient) {
 }
 
 async fn until_queued(client: &Client, count: usize) {
-    eventually("a contender is in the queue", PATIENCE, async || {
+    eventually("a contender is in the queue", WAIT_TIMEOUT, async || {
         let children = client.get_children(LOCK).await.unwrap();
         (children.names.len() == count).then_some(())
     })
@@ -102,7 +102,7 @@ fn the_queue_is_one_queue() {
         let second_waits = acquires(&second);
         until_queued(&ours, 4).await;
 
-        let queue: Vec<String> = paths(&mutex)
+        let queue: Vec<String> = participant_paths(&mutex)
             .await
             .iter()
             .map(|path| path.as_path().as_str().to_owned())
@@ -141,8 +141,8 @@ fn curator_waits_in_vain_and_leaves_nothing() {
         until_queued(&ours, 1).await;
         guard.release().await.unwrap();
         // Curator's mutex can be taken again by the thread that has it.
-        let first = theirs.acquire(Recipe::Mutex, LOCK, PATIENCE).await;
-        let again = theirs.acquire(Recipe::Mutex, LOCK, PATIENCE).await;
+        let first = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
+        let again = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         assert!(first.is_some() && first == again);
         theirs.release(Recipe::Mutex, LOCK).await;
         until_queued(&ours, 1).await;
@@ -174,7 +174,7 @@ fn curators_recipes_exclude_each_other_on_either_server() {
                 MultiLock => format!("/curator/{number}-a,/curator/{number}-b"),
                 _ => format!("/curator/{number}"),
             };
-            let held = one.acquire(holds, &path, PATIENCE).await;
+            let held = one.acquire(holds, &path, WAIT_TIMEOUT).await;
             let node = held.unwrap_or_else(|| panic!("{holds:?} is free"));
             if !matches!(holds, SemaphoreMutex | MultiLock) {
                 let participants = one.participants(holds, &path).await;
@@ -188,7 +188,7 @@ fn curators_recipes_exclude_each_other_on_either_server() {
             let refused = other.acquire(waits, &path, short).await;
             assert_eq!(refused, None, "{waits:?} beside {holds:?}");
             one.release(holds, &path).await;
-            let next = other.acquire(waits, &path, PATIENCE).await;
+            let next = other.acquire(waits, &path, WAIT_TIMEOUT).await;
             assert!(
                 next.is_some_and(|next| next.czxid > node.czxid),
                 "{waits:?}"

@@ -1,8 +1,8 @@
 //! What programs with Curator 5.4.0 write shows in a `CuratorCache` of ours, on `zk-server` and on Apache ZooKeeper 3.8.0.
 
 use testkit::curator::Recipe;
-use testkit::wait::{PATIENCE, soon};
-use tests::cached::{Reader, nodes, truth};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use zk_recipes::CuratorCache;
 
 use super::curator::{client, on_both};
@@ -16,25 +16,29 @@ fn a_cache_sees_what_curator_writes() {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let cache = CuratorCache::start(&ours, PATH).unwrap();
-        let mut reader = Reader::new(cache.changes());
-        reader.until_live().await;
+        let mut reader = ChangeReplayer::new(cache.changes());
+        reader.wait_live().await;
         let (count, member) = (format!("{PATH}/count"), Recipe::GroupMember);
         theirs.set_count(&count, 7).await;
-        theirs.acquire(member, PATH, PATIENCE).await.unwrap();
+        theirs.acquire(member, PATH, WAIT_TIMEOUT).await.unwrap();
         let member_path = format!("{PATH}/{}", theirs.name());
-        reader.until(&truth(&ours, PATH).await).await;
+        reader
+            .wait_for_nodes(&server_nodes(&ours, PATH).await)
+            .await;
         assert_eq!(cache.get(&count).unwrap().data(), 7_i32.to_be_bytes());
         assert!(cache.get(&member_path).unwrap().stat().ephemeral_owner.0 != 0);
 
         theirs.set_count(&count, 8).await;
         theirs.release(member, PATH).await;
-        let told = reader.until(&truth(&ours, PATH).await).await;
+        let told = reader
+            .wait_for_nodes(&server_nodes(&ours, PATH).await)
+            .await;
         assert!(told.contains(&format!("= {count}")), "{told:?}");
         assert!(told.contains(&format!("- {member_path}")), "{told:?}");
         theirs.delete(&count).await;
-        let truth = truth(&ours, PATH).await;
-        assert_eq!(reader.until(&truth).await, [format!("- {count}")]);
-        soon(cache.catch_up()).await.unwrap();
-        assert_eq!(nodes(&cache.snapshot()), truth);
+        let truth = server_nodes(&ours, PATH).await;
+        assert_eq!(reader.wait_for_nodes(&truth).await, [format!("- {count}")]);
+        with_timeout(cache.sync()).await.unwrap();
+        assert_eq!(snapshot_nodes(&cache.snapshot()), truth);
     });
 }

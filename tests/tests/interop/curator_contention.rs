@@ -11,17 +11,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::curator::{Curator, CuratorClient, Recipe};
+use testkit::line_process::LineProcess;
 use testkit::proxy::Proxy;
-use testkit::talker::Talker;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
-use tests::recipe::{Held as _, Latches, Queueing as _, SelectorTerm, Selectors};
-use tests::recipe_fixture::{LONG, connect};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use tests::recipe::{Held as _, LatchRecipe, LockRecipe as _, SelectorRecipe, SelectorTerm};
+use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::target::Target;
 use tokio::task::JoinHandle;
 use zk_client::Client;
 use zk_recipes::{
-    Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Queues, Revoker,
+    Contenders, Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Revoker,
 };
 
 use super::curator::{client, on_both};
@@ -99,9 +99,9 @@ async fn take(client: &Client, recipe: Recipe, path: &str) -> Result<Ours, Error
             }
             both.build()?.acquire().await
         }
-        Recipe::LeaderLatch => Latches::on(client, path).take().await,
+        Recipe::LeaderLatch => LatchRecipe::on(client, path).acquire().await,
         Recipe::LeaderSelector => {
-            let term = Selectors::on(client, path).take().await?;
+            let term = SelectorRecipe::on(client, path).acquire().await?;
             return Ok(Ours::Selector(term));
         }
         other => unreachable!("{other} is no lock"),
@@ -132,7 +132,7 @@ struct Held {
 
 impl Contender {
     async fn acquire(&self) -> Held {
-        self.acquire_within(PATIENCE).await.expect("in time")
+        self.acquire_within(WAIT_TIMEOUT).await.expect("in time")
     }
 
     /// Curator is told the limit; our future is dropped.
@@ -177,7 +177,7 @@ async fn contenders(
             side: if number % 2 == 0 {
                 Side::Curator(curator.connect(target.addr()).await)
             } else {
-                Side::Ours(connect(ours, LONG).await)
+                Side::Ours(connect(ours, LONG_SESSION).await)
             },
             recipe,
             path: place(recipe),
@@ -220,7 +220,7 @@ impl Witness {
 /// How many sessions hold or wait.
 async fn queued(client: &Client, path: &str) -> usize {
     let first = path.split(',').next().unwrap();
-    let queues = Queues::read(client, first).await.unwrap().queues;
+    let queues = Contenders::read(client, first).await.unwrap().by_recipe;
     let participants = queues.iter().flat_map(|(_, participants)| participants);
     let sessions: BTreeSet<_> = participants.map(|one| one.session).collect();
     sessions.len()
@@ -228,7 +228,7 @@ async fn queued(client: &Client, path: &str) -> usize {
 
 async fn until_queued(client: &Client, path: &str, count: usize) {
     let what = format!("{count} sessions at {path}");
-    eventually(&what, PATIENCE, async || {
+    eventually(&what, WAIT_TIMEOUT, async || {
         (queued(client, path).await == count).then_some(())
     })
     .await;
@@ -289,7 +289,7 @@ fn each_gets_its_turn_in_order_of_arrival() {
                         break;
                     }
                     let (next, acquiring) = waiting.pop_front().unwrap();
-                    let held = soon(acquiring).await.unwrap();
+                    let held = with_timeout(acquiring).await.unwrap();
                     witness.enter(&next.name, next.recipe).await.unwrap();
                     // A multi-lock has several nodes, and each side names another one.
                     if next.recipe != Recipe::MultiLock {
@@ -311,7 +311,7 @@ fn each_gets_its_turn_in_order_of_arrival() {
                 holder.release(held).await;
             }
             for (next, acquiring) in waiting {
-                let held = soon(acquiring).await.unwrap();
+                let held = with_timeout(acquiring).await.unwrap();
                 next.release(held).await;
             }
         }
@@ -336,7 +336,7 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
                 async move {
                     loop {
                         tokio::time::sleep(Duration::from_millis(random.u64(100..800))).await;
-                        proxy.cut();
+                        proxy.disconnect_all();
                     }
                 }
             });
@@ -346,7 +346,11 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
                 running.push(tokio::spawn(async move {
                     for round in 0..ROUNDS {
                         let briefly = Duration::from_millis(5);
-                        let limit = if round % 3 == 1 { briefly } else { PATIENCE };
+                        let limit = if round % 3 == 1 {
+                            briefly
+                        } else {
+                            WAIT_TIMEOUT
+                        };
                         let held = match contender.acquire_within(limit).await {
                             Some(held) => held,
                             None => contender.acquire().await,
@@ -389,17 +393,17 @@ fn each_lets_go_when_the_other_asks() {
         for (holds, waits) in [(Mutex, Mutex), (WriteLock, ReadLock), (ReadLock, WriteLock)] {
             let path = place(holds);
             theirs.make_revocable(holds, &path).await;
-            let node = theirs.acquire(holds, &path, PATIENCE).await.unwrap();
+            let node = theirs.acquire(holds, &path, WAIT_TIMEOUT).await.unwrap();
             let waiting = tokio::spawn({
                 let (client, path) = (ours.clone(), path.clone());
                 async move { take(&client, waits, &path).await }
             });
             until_queued(&ours, &path, 2).await;
             Revoker::attempt_revoke(&ours, &*node.path).await.unwrap();
-            theirs.revocation().await;
+            theirs.wait_revocation_request().await;
             assert!(!waiting.is_finished());
             theirs.release(holds, &path).await;
-            let guard = soon(waiting).await.unwrap().unwrap();
+            let guard = with_timeout(waiting).await.unwrap().unwrap();
             guard.release().await.unwrap();
 
             let read_write = InterProcessReadWriteLock::builder(&ours, &path).revocable();
@@ -417,10 +421,10 @@ fn each_lets_go_when_the_other_asks() {
             let asks = curator.connect(target.addr()).await;
             asks.attempt_revoke(guard.path().as_str()).await;
             let lets_go = async {
-                assert_eq!(soon(revocations.next()).await, Some(()));
+                assert_eq!(with_timeout(revocations.next()).await, Some(()));
                 guard.release().await.unwrap();
             };
-            let (next, ()) = tokio::join!(theirs.acquire(waits, &path, PATIENCE), lets_go);
+            let (next, ()) = tokio::join!(theirs.acquire(waits, &path, WAIT_TIMEOUT), lets_go);
             next.expect("let go");
             theirs.release(waits, &path).await;
         }
@@ -434,7 +438,7 @@ const CHILD: &str = "ZK_TEST_VICTIM";
 /// How long the server keeps the session of a process that was killed. A loaded machine must not end it before.
 const KEPT: Duration = Duration::from_secs(10);
 /// How long a survivor waits: until all of them are in their queues, and the session has ended.
-const PATIENT: Duration = PATIENCE.saturating_mul(4);
+const PATIENT: Duration = WAIT_TIMEOUT.saturating_mul(4);
 
 /// What a victim holds, and what a survivor wants that has to wait for it.
 const KILLED: [(Recipe, Recipe); 8] = [
@@ -496,7 +500,7 @@ fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
             "--exact",
             "--ignored",
         ]);
-        let killed = Talker::start("the victim", child.env(CHILD, addr.to_string())).unwrap();
+        let killed = LineProcess::start("the victim", child.env(CHILD, addr.to_string())).unwrap();
         let mut waiting = Vec::new();
         for (held, wanted) in KILLED {
             let path = fatal_place("ours", held);
@@ -512,18 +516,18 @@ fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
         // With SIGKILL.
         drop(killed);
         for waiting in waiting {
-            assert!(soon(waiting).await.unwrap());
+            assert!(with_timeout(waiting).await.unwrap());
         }
 
         // Curator's process is killed, and ours waits.
-        let killed = blocking(Curator::another).await.unwrap();
-        let holder = killed.connect_for(addr, KEPT).await;
+        let killed = blocking(Curator::start_dedicated).await.unwrap();
+        let holder = killed.connect_with_timeout(addr, KEPT).await;
         let mut behind = Vec::new();
         let mut waiting = Vec::new();
         for (held, wanted) in KILLED {
             let path = fatal_place("curators", held);
-            holder.acquire(held, &path, PATIENCE).await.unwrap();
-            let second = Arc::new(killed.connect_for(addr, KEPT).await);
+            holder.acquire(held, &path, WAIT_TIMEOUT).await.unwrap();
+            let second = Arc::new(killed.connect_with_timeout(addr, KEPT).await);
             let acquiring = tokio::spawn({
                 let (second, path) = (Arc::clone(&second), path.clone());
                 async move { second.acquire(held, &path, PATIENT).await }
@@ -544,7 +548,7 @@ fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
         }
         killed.kill();
         for waiting in waiting {
-            assert!(soon(waiting).await.unwrap());
+            assert!(with_timeout(waiting).await.unwrap());
         }
     });
 }

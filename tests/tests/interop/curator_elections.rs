@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use testkit::curator::{CuratorClient, Recipe};
-use testkit::raw::end_session;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::raw::kill_session;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::Client;
 use zk_recipes::LeaderSelector;
 
@@ -16,16 +16,16 @@ const SELECTORS: &str = "/interop/elections/selectors";
 
 async fn kill_ours(addr: SocketAddr, client: &Client) {
     let (session, password) = client.session_credentials().unwrap();
-    let killed = blocking(move || end_session(addr, session, password.as_bytes()));
+    let killed = blocking(move || kill_session(addr, session, password.as_bytes()));
     killed.await.unwrap();
 }
 
 /// Returns when there is another session, and Curator knows it: a selector that is started before gives up.
 async fn kill_theirs(addr: SocketAddr, curator: &CuratorClient) {
     let (session, password) = curator.session().await;
-    let killed = blocking(move || end_session(addr, session, &password));
+    let killed = blocking(move || kill_session(addr, session, &password));
     killed.await.unwrap();
-    curator.recovered().await;
+    curator.wait_recovered().await;
 }
 
 /// A selector whose session ends while it works gives way to the other side.
@@ -40,7 +40,7 @@ fn selectors_take_over_from_one_whose_session_ended() {
         let selector = LeaderSelector::builder(&ours, SELECTORS).id("ours");
         let selector = selector.build().unwrap();
         let until_participants = async |count: usize| {
-            eventually("both in the queue", PATIENCE, async || {
+            eventually("both in the queue", WAIT_TIMEOUT, async || {
                 (selector.participants().await.unwrap().len() == count).then_some(())
             })
             .await;
@@ -57,17 +57,20 @@ fn selectors_take_over_from_one_whose_session_ended() {
                 }
             });
             let ends = async {
-                let term = soon(begins).await.unwrap();
+                let term = with_timeout(begins).await.unwrap();
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
-                    async move { theirs.acquire(elects, SELECTORS, PATIENCE).await }
+                    async move { theirs.acquire(elects, SELECTORS, WAIT_TIMEOUT).await }
                 });
                 until_participants(2).await;
                 assert!(term.is_held() && !waiting.is_finished());
                 kill_ours(addr, &ours).await;
-                (term.fencing_token().get(), soon(waiting).await.unwrap())
+                (
+                    term.fencing_token().get(),
+                    with_timeout(waiting).await.unwrap(),
+                )
             };
-            let (worked, (token, node)) = tokio::join!(soon(working), ends);
+            let (worked, (token, node)) = tokio::join!(with_timeout(working), ends);
             assert!(worked.unwrap_err().is_lost());
             let node = node.expect("Curator leads");
             assert!(node.czxid.unsigned_abs() > token);
@@ -75,10 +78,10 @@ fn selectors_take_over_from_one_whose_session_ended() {
             let next = selector.run(async |term| Ok::<_, ()>(term.fencing_token().get()));
             let ends = async {
                 until_participants(2).await;
-                assert!(theirs.leads(elects, SELECTORS).await);
+                assert!(theirs.has_leadership(elects, SELECTORS).await);
                 kill_theirs(addr, &theirs).await;
             };
-            let (next, ()) = tokio::join!(soon(next), ends);
+            let (next, ()) = tokio::join!(with_timeout(next), ends);
             assert!(next.unwrap().unwrap() > node.czxid.unsigned_abs());
             theirs.release(elects, SELECTORS).await;
             until_participants(0).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use testkit::curator::{Curator, Recipe};
 use testkit::proxy::Proxy;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tokio::task::JoinSet;
 use zk_client::OpCode;
 use zk_recipes::{DistributedDoubleBarrier, GroupMember};
@@ -22,23 +22,23 @@ fn a_group_has_members_of_both() {
         let theirs = curator.connect(target.addr()).await;
         let member = Recipe::GroupMember;
         let ada = GroupMember::join(&ours, PATH, "ada", "data").unwrap();
-        soon(ada.present()).await.unwrap();
+        with_timeout(ada.wait_created()).await.unwrap();
         let mut changes = ada.group().changes();
-        let first = soon(changes.next()).await.unwrap().unwrap();
+        let first = with_timeout(changes.next()).await.unwrap().unwrap();
         assert_eq!(first.members.len(), 1);
-        let node = theirs.acquire(member, PATH, PATIENCE).await.unwrap();
+        let node = theirs.acquire(member, PATH, WAIT_TIMEOUT).await.unwrap();
         assert_eq!(node.path, format!("{PATH}/{}", theirs.name()));
-        let joined = soon(changes.next()).await.unwrap().unwrap().joined;
+        let joined = with_timeout(changes.next()).await.unwrap().unwrap().joined;
         assert_eq!(joined[0].id, theirs.name());
         let address = std::str::from_utf8(&joined[0].data).unwrap();
         assert!(address.parse::<std::net::IpAddr>().is_ok(), "{address}");
-        eventually("Curator sees both", PATIENCE, async || {
+        eventually("Curator sees both", WAIT_TIMEOUT, async || {
             let ids = theirs.participants(member, PATH).await;
             (ids.len() == 2 && ids.iter().any(|id| id == "ada")).then_some(())
         })
         .await;
         theirs.release(member, PATH).await;
-        let left = soon(changes.next()).await.unwrap().unwrap().left;
+        let left = with_timeout(changes.next()).await.unwrap().unwrap().left;
         assert_eq!(left[0].id, theirs.name());
     });
 }
@@ -57,15 +57,15 @@ fn members_of_both_enter_and_leave_a_double_barrier_together() {
         // Who is the last to come, and has the first name, is another one each time.
         for _ in 0..10 {
             let (first, second, java, other) = tokio::join!(
-                soon(barrier.enter()),
-                soon(barrier.enter()),
-                one.acquire(recipe, PATH, PATIENCE),
-                two.acquire(recipe, PATH, PATIENCE),
+                with_timeout(barrier.enter()),
+                with_timeout(barrier.enter()),
+                one.acquire(recipe, PATH, WAIT_TIMEOUT),
+                two.acquire(recipe, PATH, WAIT_TIMEOUT),
             );
             assert!(java.is_some() && other.is_some());
             let (first, second, (), ()) = tokio::join!(
-                soon(first.unwrap().leave()),
-                soon(second.unwrap().leave()),
+                with_timeout(first.unwrap().leave()),
+                with_timeout(second.unwrap().leave()),
                 one.release(recipe, PATH),
                 two.release(recipe, PATH),
             );
@@ -102,20 +102,20 @@ fn members_that_give_up_hold_up_nobody() {
             };
             let entering = async {
                 tokio::join!(
-                    java.acquire(recipe, PATH, PATIENCE),
+                    java.acquire(recipe, PATH, WAIT_TIMEOUT),
                     barrier.enter(),
                     later,
                     hasty
                 )
             };
-            let (entered, first, second, third) = soon(entering).await;
+            let (entered, first, second, third) = with_timeout(entering).await;
             assert!(entered.is_some(), "round {round}");
             let mut leaving = JoinSet::new();
             for inside in [first.unwrap(), second, third] {
                 leaving.spawn(async move { inside.leave().await.unwrap() });
             }
             java.release(recipe, PATH).await;
-            soon(leaving.join_all()).await;
+            with_timeout(leaving.join_all()).await;
             assert_eq!(ours.get_children(PATH).await.unwrap().names, [""; 0]);
         }
     });
@@ -131,18 +131,18 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
         let ours = client(&target).await;
         let proxy = Proxy::start(target.addr()).await.unwrap();
         // Its thread is lost, and so the process is one of its own.
-        let curator = blocking(Curator::another).await.unwrap();
+        let curator = blocking(Curator::start_dedicated).await.unwrap();
         let java = Arc::new(curator.connect(proxy.addr()).await);
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 4).unwrap();
         // It has looked for `ready` by then.
         let creates = [OpCode::CREATE, OpCode::CREATE2];
-        proxy.hold_at_request(&creates);
+        proxy.stall_at_request(&creates);
         let waiting = tokio::spawn({
             let java = Arc::clone(&java);
             async move { java.acquire(Recipe::DoubleBarrier(4), PATH, LIMIT).await }
         });
         let sent = async |wanted: &[OpCode]| {
-            eventually("a request", PATIENCE, async || {
+            eventually("a request", WAIT_TIMEOUT, async || {
                 let requests = proxy.requests();
                 let found = requests.iter().any(|op| wanted.contains(op));
                 found.then_some(())
@@ -150,7 +150,7 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
             .await;
         };
         sent(&creates).await;
-        let (first, second, third, fourth) = soon(async {
+        let (first, second, third, fourth) = with_timeout(async {
             tokio::join!(
                 barrier.enter(),
                 barrier.enter(),
@@ -161,7 +161,7 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
         .await;
         drop((second, third, fourth));
         let left = async |count| {
-            eventually("some have left", PATIENCE, async || {
+            eventually("some have left", WAIT_TIMEOUT, async || {
                 let children = ours.get_children(PATH).await.unwrap();
                 (children.names.len() == count).then_some(())
             })
@@ -169,11 +169,15 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
         };
         left(2).await;
         // It knows that the barrier was complete, and will wait for that without a limit.
-        java.until_woken(1).await;
+        java.wait_wakeups(1).await;
         proxy.heal();
         left(3).await;
         sent(&[OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2]).await;
-        assert!(!soon(first.unwrap().leave_timeout(LIMIT * 5)).await.unwrap());
+        assert!(
+            !with_timeout(first.unwrap().leave_timeout(LIMIT * 5))
+                .await
+                .unwrap()
+        );
         assert!(!waiting.is_finished());
         let participants = barrier.participants().await.unwrap();
         assert_eq!(participants.len(), 1, "it is there still");

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::Recipe;
-use testkit::raw::end_session;
-use testkit::wait::{PATIENCE, blocking, eventually, settled, soon};
+use testkit::raw::kill_session;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable, with_timeout};
 use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
 use super::curator::{client, on_both};
@@ -28,36 +28,36 @@ fn a_node_that_both_keep_is_there_until_both_have_left() {
         };
         // Both have seen it, and neither makes another one.
         let rests = async || {
-            eventually("a node", PATIENCE, created).await;
-            let node = settled("the node", created).await;
+            eventually("a node", WAIT_TIMEOUT, created).await;
+            let node = wait_stable("the node", created).await;
             node.expect("one of them keeps it");
         };
         for ours_first in [false, true] {
             for ours_leaves_first in [false, true] {
                 let start = async || {
                     let node = PersistentNode::start(&ours, PATH, "ours").unwrap();
-                    soon(node.present()).await.unwrap();
+                    with_timeout(node.wait_created()).await.unwrap();
                     node
                 };
                 let node = if ours_first {
                     let node = start().await;
-                    theirs.acquire(kept, PATH, PATIENCE).await.unwrap();
+                    theirs.acquire(kept, PATH, WAIT_TIMEOUT).await.unwrap();
                     node
                 } else {
-                    theirs.acquire(kept, PATH, PATIENCE).await.unwrap();
+                    theirs.acquire(kept, PATH, WAIT_TIMEOUT).await.unwrap();
                     start().await
                 };
                 rests().await;
                 if ours_leaves_first {
-                    soon(node.close()).await.unwrap();
+                    with_timeout(node.close()).await.unwrap();
                     rests().await;
                     theirs.release(kept, PATH).await;
                 } else {
                     theirs.release(kept, PATH).await;
                     rests().await;
-                    soon(node.close()).await.unwrap();
+                    with_timeout(node.close()).await.unwrap();
                 }
-                eventually("it is gone", PATIENCE, async || {
+                eventually("it is gone", WAIT_TIMEOUT, async || {
                     created().await.is_none().then_some(())
                 })
                 .await;
@@ -80,18 +80,18 @@ fn a_node_with_a_time_to_live_is_kept_by_either() {
             let path = format!("{PATH}-{ours_first}");
             let kept = Recipe::PersistentTtlNode(TTL);
             if !ours_first {
-                theirs.acquire(kept, &path, PATIENCE).await.unwrap();
+                theirs.acquire(kept, &path, WAIT_TIMEOUT).await.unwrap();
             }
             let node = PersistentTtlNode::start(&ours, &path, "ours", ttl).unwrap();
-            soon(node.present()).await.unwrap();
+            with_timeout(node.wait_created()).await.unwrap();
             if ours_first {
-                theirs.acquire(kept, &path, PATIENCE).await.unwrap();
+                theirs.acquire(kept, &path, WAIT_TIMEOUT).await.unwrap();
             }
             let touched = async |more: i32| {
                 let touch = format!("{path}/touch");
                 let before = ours.exists(&touch).await.unwrap();
                 let before = before.map_or(0, |stat| stat.version);
-                eventually("it is touched", PATIENCE, async || {
+                eventually("it is touched", WAIT_TIMEOUT, async || {
                     let now = ours.exists(&touch).await.unwrap()?;
                     (now.version >= before + more).then_some(())
                 })
@@ -118,18 +118,20 @@ fn a_barrier_that_one_sets_holds_up_the_other() {
             assert!(!theirs.wait_on_barrier(PATH, BRIEFLY).await);
             let waiting = tokio::spawn({
                 let theirs = Arc::clone(&theirs);
-                async move { theirs.wait_on_barrier(PATH, PATIENCE).await }
+                async move { theirs.wait_on_barrier(PATH, WAIT_TIMEOUT).await }
             });
             barrier.remove().await.unwrap();
-            assert!(soon(waiting).await.unwrap());
+            assert!(with_timeout(waiting).await.unwrap());
 
             theirs
-                .acquire(Recipe::Barrier, PATH, PATIENCE)
+                .acquire(Recipe::Barrier, PATH, WAIT_TIMEOUT)
                 .await
                 .unwrap();
-            assert!(!soon(barrier.wait_timeout(BRIEFLY)).await.unwrap());
-            let (opened, ()) =
-                tokio::join!(soon(barrier.wait()), theirs.release(Recipe::Barrier, PATH));
+            assert!(!with_timeout(barrier.wait_timeout(BRIEFLY)).await.unwrap());
+            let (opened, ()) = tokio::join!(
+                with_timeout(barrier.wait()),
+                theirs.release(Recipe::Barrier, PATH)
+            );
             opened.unwrap();
         }
     });
@@ -146,7 +148,7 @@ fn a_member_of_curator_comes_back_after_its_session() {
         let theirs = curator.connect(addr).await;
         let mut changes = Group::new(&ours, PATH).unwrap().changes();
         theirs
-            .acquire(Recipe::GroupMember, PATH, PATIENCE)
+            .acquire(Recipe::GroupMember, PATH, WAIT_TIMEOUT)
             .await
             .unwrap();
         let mut until = async |session| {
@@ -158,13 +160,13 @@ fn a_member_of_curator_comes_back_after_its_session() {
                     }
                 }
             };
-            assert_eq!(soon(member).await, theirs.name());
+            assert_eq!(with_timeout(member).await, theirs.name());
         };
         let (session, password) = theirs.session().await;
         until(session).await;
-        let killed = blocking(move || end_session(addr, session, &password));
+        let killed = blocking(move || kill_session(addr, session, &password));
         killed.await.unwrap();
-        let next = eventually("the next session", PATIENCE, async || {
+        let next = eventually("the next session", WAIT_TIMEOUT, async || {
             let (next, _) = theirs.session().await;
             (next != session && next.0 != 0).then_some(next)
         })

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use testkit::curator::Queue;
-use testkit::wait::{PATIENCE, eventually, soon};
-use tests::work::text;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::queue_workload::item_text;
 use tokio::sync::mpsc;
 use zk_client::Client;
 use zk_recipes::{
@@ -21,7 +21,7 @@ const LOCKS: &str = "/interop/queue-locks";
 const DUE: u64 = 1_700_000_000_123;
 
 async fn next(consumer: &mut QueueConsumer) -> Delivery {
-    soon(consumer.next()).await.unwrap().unwrap()
+    with_timeout(consumer.next()).await.unwrap().unwrap()
 }
 
 /// The names of all nodes without their numbers, and their bytes, in the order of their making.
@@ -60,19 +60,23 @@ fn items_of_both_are_the_same() {
             theirs.put(queue, PATH, &["item"]).await;
             let mut consumer = match queue {
                 Queue::Priority(priority) => {
-                    soon(urgent.put("item", priority).send()).await.unwrap();
+                    with_timeout(urgent.put("item", priority).send())
+                        .await
+                        .unwrap();
                     urgent.consume()
                 }
                 Queue::Delay(_) => {
-                    soon(later.put_at("item", due).send()).await.unwrap();
+                    with_timeout(later.put_at("item", due).send())
+                        .await
+                        .unwrap();
                     later.consume()
                 }
                 Queue::Id(id) => {
-                    soon(named.put("item", id).send()).await.unwrap();
+                    with_timeout(named.put("item", id).send()).await.unwrap();
                     named.consume()
                 }
                 Queue::Plain | Queue::Simple => {
-                    soon(plain.put("item").send()).await.unwrap();
+                    with_timeout(plain.put("item").send()).await.unwrap();
                     plain.consume()
                 }
             };
@@ -83,7 +87,7 @@ fn items_of_both_are_the_same() {
             // It would claim what is put back, and Curator passes over a claimed item until the queue changes.
             drop(consumer);
             for item in items {
-                assert_eq!(text(&item), "item");
+                assert_eq!(item_text(&item), "item");
                 match queue {
                     Queue::Priority(priority) => assert_eq!(item.priority(), Some(priority)),
                     Queue::Delay(_) => assert_eq!(item.due(), Some(due)),
@@ -91,11 +95,11 @@ fn items_of_both_are_the_same() {
                     Queue::Plain | Queue::Simple => {}
                 }
                 // Put back, it is still one that Curator takes.
-                soon(item.requeue()).await.unwrap();
+                with_timeout(item.requeue()).await.unwrap();
             }
             let mut items = theirs.consume(queue, PATH, LOCKS).await;
             assert_eq!([items.next().await, items.next().await], ["item", "item"]);
-            eventually("an empty queue", PATIENCE, async || {
+            eventually("an empty queue", WAIT_TIMEOUT, async || {
                 plain.is_empty().await.unwrap().then_some(())
             })
             .await;
@@ -121,8 +125,8 @@ fn several_items_in_a_node_are_taken_one_by_one() {
             next(&mut consumer).await,
             next(&mut consumer).await,
         );
-        assert_eq!([&x, &y, &z].map(text), ["x", "y", "z"]);
-        soon(y.ack()).await.unwrap();
+        assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
+        with_timeout(y.ack()).await.unwrap();
         // It would claim the next item, too, and Curator looks again only when the queue changes.
         drop(consumer);
         // Curator's consumer does not get what we have.
@@ -162,7 +166,7 @@ fn consumers_of_both_share_a_queue() {
             tokio::spawn(async move {
                 while let Some(item) = consumer.next().await {
                     let item = item.unwrap();
-                    let text = text(&item);
+                    let text = item_text(&item);
                     item.ack().await.unwrap();
                     // The test may be over.
                     let _ = told.send(text);
@@ -170,7 +174,9 @@ fn consumers_of_both_share_a_queue() {
             });
         }
         for number in 0..ITEMS {
-            soon(queue.put(number.to_string()).send()).await.unwrap();
+            with_timeout(queue.put(number.to_string()).send())
+                .await
+                .unwrap();
         }
         let (mut seen, mut here) = (BTreeSet::new(), 0);
         while seen.len() < ITEMS {
@@ -184,14 +190,14 @@ fn consumers_of_both_share_a_queue() {
             };
             assert!(seen.insert(item.clone()), "{item} twice");
         }
-        eventually("an empty queue", PATIENCE, async || {
+        eventually("an empty queue", WAIT_TIMEOUT, async || {
             queue.is_empty().await.unwrap().then_some(())
         })
         .await;
         println!("{here} here, {} there", ITEMS - here);
         let again = first
-            .at_once()
-            .or_else(|| second.at_once())
+            .try_next()
+            .or_else(|| second.try_next())
             .or_else(|| taken.try_recv().ok());
         assert_eq!(again, None, "twice");
     });
@@ -229,8 +235,8 @@ fn items_that_curator_puts_back_are_taken() {
             // Curator may be about to put it back once more.
             let item = loop {
                 let item = next(&mut consumer).await;
-                let (text, id) = (text(&item), item.id().map(str::to_owned));
-                if soon(item.ack()).await.is_ok() {
+                let (text, id) = (item_text(&item), item.id().map(str::to_owned));
+                if with_timeout(item.ack()).await.is_ok() {
                     break (text, id);
                 }
             };
@@ -250,8 +256,8 @@ fn each_removes_the_items_of_the_other() {
         theirs.put(Queue::Id("a/b"), PATH, &["1"]).await;
         theirs.put(Queue::Id("other"), PATH, &["2"]).await;
         theirs.put(Queue::Id("a/b"), PATH, &["3"]).await;
-        assert_eq!(soon(queue.remove("a/b")).await.unwrap(), 2);
-        soon(queue.put("4", "a/b").send()).await.unwrap();
+        assert_eq!(with_timeout(queue.remove("a/b")).await.unwrap(), 2);
+        with_timeout(queue.put("4", "a/b").send()).await.unwrap();
         // Curator compares with what is in the name.
         assert_eq!(theirs.remove(PATH, "a_b").await, 1);
         let first = queue.peek().await.unwrap().unwrap();
@@ -271,16 +277,16 @@ fn a_simple_queue_has_items_of_both() {
         let theirs = curator.connect(target.addr()).await;
         let queue = SimpleDistributedQueue::new(&ours, PATH).unwrap();
         theirs.put(Queue::Simple, PATH, &["1"]).await;
-        soon(queue.put("2").send()).await.unwrap();
+        with_timeout(queue.put("2").send()).await.unwrap();
         theirs.put(Queue::Simple, PATH, &["3"]).await;
-        soon(queue.put("4").send()).await.unwrap();
+        with_timeout(queue.put("4").send()).await.unwrap();
         let fronts: BTreeSet<_> = nodes(&ours).await.into_iter().map(|node| node.0).collect();
         assert_eq!(fronts, BTreeSet::from(["qn-".to_owned()]));
-        assert_eq!(soon(queue.take()).await.unwrap(), "1");
-        assert_eq!(theirs.take(PATH, PATIENCE).await.as_deref(), Some("2"));
-        assert_eq!(soon(queue.take()).await.unwrap(), "3");
-        assert_eq!(theirs.take(PATH, PATIENCE).await.as_deref(), Some("4"));
+        assert_eq!(with_timeout(queue.take()).await.unwrap(), "1");
+        assert_eq!(theirs.take(PATH, WAIT_TIMEOUT).await.as_deref(), Some("2"));
+        assert_eq!(with_timeout(queue.take()).await.unwrap(), "3");
+        assert_eq!(theirs.take(PATH, WAIT_TIMEOUT).await.as_deref(), Some("4"));
         assert_eq!(theirs.take(PATH, Duration::from_millis(50)).await, None);
-        assert_eq!(soon(queue.poll()).await.unwrap(), None);
+        assert_eq!(with_timeout(queue.poll()).await.unwrap(), None);
     });
 }

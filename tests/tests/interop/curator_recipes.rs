@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::Recipe;
-use testkit::raw::end_session;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::raw::kill_session;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_recipes::{
     ErrorKind, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch, LeaderObserver,
     LeaderSelector, SharedCount,
@@ -26,27 +26,27 @@ fn readers_and_writers_of_both_wait_for_each_other() {
         let theirs = curator.connect(target.addr()).await;
         let (read, write) = (Recipe::ReadLock, Recipe::WriteLock);
 
-        theirs.acquire(read, PATH, PATIENCE).await.unwrap();
-        let reader = soon(lock.read_lock().acquire()).await.unwrap();
+        theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
+        let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
         assert!(lock.write_lock().try_acquire().await.unwrap().is_none());
         theirs.release(read, PATH).await;
         assert_eq!(theirs.acquire(write, PATH, BRIEFLY).await, None);
         reader.release().await.unwrap();
-        theirs.acquire(write, PATH, PATIENCE).await.unwrap();
+        theirs.acquire(write, PATH, WAIT_TIMEOUT).await.unwrap();
         assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
         theirs.release(write, PATH).await;
 
         // Our writer goes on as a reader, and Curator's writer, which is in the queue by then, goes on waiting.
-        let writer = soon(lock.write_lock().acquire()).await.unwrap();
-        let mut acquires = std::pin::pin!(theirs.acquire(write, PATH, PATIENCE));
-        let waits = eventually("Curator waits", PATIENCE, async || {
+        let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
+        let mut acquires = std::pin::pin!(theirs.acquire(write, PATH, WAIT_TIMEOUT));
+        let waits = eventually("Curator waits", WAIT_TIMEOUT, async || {
             (lock.write_lock().participants().await.unwrap().len() == 2).then_some(())
         });
         tokio::select! {
             _ = &mut acquires => panic!("Curator writes beside our writer"),
             () = waits => {}
         }
-        let reader = soon(lock.downgrade(writer)).await.unwrap();
+        let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
         let waited = tokio::time::timeout(BRIEFLY, &mut acquires).await;
         assert!(waited.is_err(), "Curator writes beside our reader");
         reader.release().await.unwrap();
@@ -54,9 +54,9 @@ fn readers_and_writers_of_both_wait_for_each_other() {
         theirs.release(write, PATH).await;
 
         // Curator's reader comes in beside one of ours that was a writer.
-        let writer = soon(lock.write_lock().acquire()).await.unwrap();
-        let reader = soon(lock.downgrade(writer)).await.unwrap();
-        theirs.acquire(read, PATH, PATIENCE).await.unwrap();
+        let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
+        let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
+        theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
         reader.release().await.unwrap();
         theirs.release(read, PATH).await;
     });
@@ -70,27 +70,27 @@ fn leases_of_both_are_counted_together() {
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, 2).unwrap();
         let theirs = curator.connect(target.addr()).await;
         let leases = Recipe::Semaphore(2);
-        theirs.acquire(leases, PATH, PATIENCE).await.unwrap();
-        let lease = soon(semaphore.acquire()).await.unwrap();
+        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
+        let lease = with_timeout(semaphore.acquire()).await.unwrap();
         assert!(semaphore.try_acquire().await.unwrap().is_none());
         assert_eq!(theirs.acquire(leases, PATH, BRIEFLY).await, None);
         lease.release().await.unwrap();
-        theirs.acquire(leases, PATH, PATIENCE).await.unwrap();
+        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
         let waiting = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire_many(2).await }
         });
-        eventually("we wait", PATIENCE, async || {
+        eventually("we wait", WAIT_TIMEOUT, async || {
             (semaphore.participants().await.unwrap().len() == 3).then_some(())
         })
         .await;
         theirs.release(leases, PATH).await;
         assert!(!waiting.is_finished());
         theirs.release(leases, PATH).await;
-        let both = soon(waiting).await.unwrap().unwrap();
+        let both = with_timeout(waiting).await.unwrap().unwrap();
         assert_eq!(theirs.acquire(leases, PATH, BRIEFLY).await, None);
         both.release().await.unwrap();
-        theirs.acquire(leases, PATH, PATIENCE).await.unwrap();
+        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
     });
 }
 
@@ -105,19 +105,21 @@ fn a_lease_that_curator_adds_goes_to_whoever_of_ours_waits() {
         theirs.set_count(count, 1).await;
         let leases = SharedCount::new(&ours, count, 9).unwrap();
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, &leases).unwrap();
-        let held = theirs.acquire(Recipe::Semaphore(1), PATH, PATIENCE).await;
+        let held = theirs
+            .acquire(Recipe::Semaphore(1), PATH, WAIT_TIMEOUT)
+            .await;
         held.expect("the only lease");
         let waiting = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire().await }
         });
-        eventually("we wait", PATIENCE, async || {
+        eventually("we wait", WAIT_TIMEOUT, async || {
             (semaphore.participants().await.unwrap().len() == 2).then_some(())
         })
         .await;
         assert!(!waiting.is_finished());
         theirs.set_count(count, 2).await;
-        let lease = soon(waiting).await.unwrap().unwrap();
+        let lease = with_timeout(waiting).await.unwrap().unwrap();
         lease.release().await.unwrap();
     });
 }
@@ -137,7 +139,7 @@ fn a_count_is_the_same_for_both() {
 }
 
 async fn until_position(latch: &LeaderLatch, position: usize) {
-    eventually("a place in the queue", PATIENCE, async || {
+    eventually("a place in the queue", WAIT_TIMEOUT, async || {
         (latch.position().await.unwrap() == Some(position)).then_some(())
     })
     .await;
@@ -153,20 +155,20 @@ fn latches_of_both_elect_one_leader() {
         let elects = Recipe::LeaderLatch;
         let they_lead = || {
             let theirs = Arc::clone(&theirs);
-            tokio::spawn(async move { theirs.acquire(elects, PATH, PATIENCE).await.unwrap() })
+            tokio::spawn(async move { theirs.acquire(elects, PATH, WAIT_TIMEOUT).await.unwrap() })
         };
         let latch = LeaderLatch::builder(&ours, PATH)
             .id("ours")
             .start()
             .unwrap();
-        let mut last = soon(latch.leadership())
+        let mut last = with_timeout(latch.leadership())
             .await
             .unwrap()
             .fencing_token()
             .get();
         for end in ["session", "node", "close"] {
             let waiting = they_lead();
-            eventually("Curator waits", PATIENCE, async || {
+            eventually("Curator waits", WAIT_TIMEOUT, async || {
                 (latch.participants().await.unwrap().len() == 2).then_some(())
             })
             .await;
@@ -176,31 +178,31 @@ fn latches_of_both_elect_one_leader() {
             let participants = latch.participants().await.unwrap();
             assert!(participants.iter().map(|one| one.id().into_owned()).eq(ids));
             assert!(latch.is_leading() && !waiting.is_finished());
-            let term = soon(latch.leadership()).await.unwrap();
+            let term = with_timeout(latch.leadership()).await.unwrap();
             match end {
                 "session" => {
                     let (session, password) = ours.session_credentials().unwrap();
                     let addr = target.addr();
-                    let killed = blocking(move || end_session(addr, session, password.as_bytes()));
+                    let killed = blocking(move || kill_session(addr, session, password.as_bytes()));
                     killed.await.unwrap();
                 }
                 "node" => watcher.delete(term.path()).await.unwrap(),
                 _ => {
                     drop(term);
-                    soon(latch.close()).await.unwrap();
-                    let node = soon(waiting).await.unwrap();
+                    with_timeout(latch.close()).await.unwrap();
+                    let node = with_timeout(waiting).await.unwrap();
                     assert!(node.czxid.unsigned_abs() > last);
                     break;
                 }
             }
-            soon(term.lost()).await;
+            with_timeout(term.lost()).await;
             drop(term);
-            let node = soon(waiting).await.unwrap();
+            let node = with_timeout(waiting).await.unwrap();
             assert!(node.czxid.unsigned_abs() > last);
             until_position(&latch, 1).await;
             assert!(!latch.is_leading(), "two lead");
             theirs.release(elects, PATH).await;
-            last = soon(latch.leadership())
+            last = with_timeout(latch.leadership())
                 .await
                 .unwrap()
                 .fencing_token()
@@ -224,19 +226,24 @@ fn a_leadership_is_handed_over_around_curators_latch() {
         let theirs = curator.connect(target.addr()).await;
         let name = theirs.name().to_owned();
         let waiting = tokio::spawn(async move {
-            let node = theirs.acquire(Recipe::LeaderLatch, PATH, PATIENCE).await;
+            let node = theirs
+                .acquire(Recipe::LeaderLatch, PATH, WAIT_TIMEOUT)
+                .await;
             (theirs, node.unwrap())
         });
         let first = &latches[0];
-        eventually("Curator waits", PATIENCE, async || {
+        eventually("Curator waits", WAIT_TIMEOUT, async || {
             (first.participants().await.unwrap().len() == 4).then_some(())
         })
         .await;
         let last = LeaderLatch::builder(&client(&target).await, PATH).id("last");
         let last = last.start().unwrap();
         until_position(&last, 4).await;
-        let token = soon(first.leadership()).await.unwrap().fencing_token();
-        let refused = soon(first.hand_over("last")).await.unwrap_err();
+        let token = with_timeout(first.leadership())
+            .await
+            .unwrap()
+            .fencing_token();
+        let refused = with_timeout(first.hand_over("last")).await.unwrap_err();
         assert!(
             matches!(refused.kind(), ErrorKind::NotMovable { node } if node.contains("latch-")),
             "{refused}"
@@ -244,19 +251,25 @@ fn a_leadership_is_handed_over_around_curators_latch() {
         assert!(first.is_leading());
 
         let observer = LeaderObserver::new(&client(&target).await, PATH).unwrap();
-        soon(observer.appoint_next("third")).await.unwrap();
+        with_timeout(observer.set_successor("third")).await.unwrap();
         until_position(&latches[1], 4).await;
         until_position(&latches[2], 1).await;
         until_position(&last, 3).await;
         assert!(first.is_leading() && !waiting.is_finished());
 
         // The third one, whose node Curator's watches, is moved.
-        assert_eq!(soon(first.hand_over(&name)).await.unwrap().id(), name);
-        let (theirs, node) = soon(waiting).await.unwrap();
+        assert_eq!(
+            with_timeout(first.hand_over(&name)).await.unwrap().id(),
+            name
+        );
+        let (theirs, node) = with_timeout(waiting).await.unwrap();
         assert!(node.czxid.unsigned_abs() > token.get());
         assert!(!last.is_leading() && !latches.iter().any(LeaderLatch::is_leading));
         theirs.release(Recipe::LeaderLatch, PATH).await;
-        let next = soon(last.leadership()).await.unwrap().fencing_token();
+        let next = with_timeout(last.leadership())
+            .await
+            .unwrap()
+            .fencing_token();
         assert!(next.get() > node.czxid.unsigned_abs());
     });
 }
@@ -272,7 +285,7 @@ fn selectors_of_both_take_turns() {
         let selector = LeaderSelector::builder(&ours, path).id("ours").build();
         let selector = selector.unwrap();
         let queued = async |count: usize| {
-            eventually("both in the queue", PATIENCE, async || {
+            eventually("both in the queue", WAIT_TIMEOUT, async || {
                 (selector.participants().await.unwrap().len() == count).then_some(())
             })
             .await;
@@ -283,7 +296,7 @@ fn selectors_of_both_take_turns() {
             let led = selector.run(async |term| {
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
-                    async move { theirs.acquire(elects, path, PATIENCE).await.unwrap() }
+                    async move { theirs.acquire(elects, path, WAIT_TIMEOUT).await.unwrap() }
                 });
                 queued(2).await;
                 let asks = curator.connect(target.addr()).await;
@@ -292,8 +305,8 @@ fn selectors_of_both_take_turns() {
                 assert!(!waiting.is_finished());
                 Ok::<_, ()>((term.fencing_token().get(), waiting))
             });
-            let (token, waiting) = soon(led).await.unwrap().unwrap();
-            let node = soon(waiting).await.unwrap();
+            let (token, waiting) = with_timeout(led).await.unwrap().unwrap();
+            let node = with_timeout(waiting).await.unwrap();
             assert!(last < token && token < node.czxid.unsigned_abs());
             last = node.czxid.unsigned_abs();
             // Curator leads, and we wait.

@@ -1,6 +1,6 @@
 //! Curator 5.4.0 and `zk-recipes` share values and counters, on `zk-server` and on Apache ZooKeeper 3.8.0.
 
-use testkit::wait::soon;
+use testkit::wait::with_timeout;
 use zk_recipes::{
     CuratorCache, DistributedAtomicInteger, DistributedAtomicLong, DistributedAtomicValue,
     InterProcessMutex, SharedValue,
@@ -24,9 +24,9 @@ fn values_of_both_are_the_same() {
 
         let atomic = DistributedAtomicValue::new(&ours, PATH).unwrap();
         assert!(atomic.compare_and_set("theirs", "ours").await.unwrap());
-        assert_eq!(theirs.atomic(PATH).await, "ours");
-        assert!(!theirs.swap(PATH, "theirs", "again").await);
-        assert!(theirs.swap(PATH, "ours", "again").await);
+        assert_eq!(theirs.atomic_value(PATH).await, "ours");
+        assert!(!theirs.compare_and_set(PATH, "theirs", "again").await);
+        assert!(theirs.compare_and_set(PATH, "ours", "again").await);
         assert_eq!(atomic.get().await.unwrap().unwrap(), "again");
     });
 }
@@ -46,7 +46,7 @@ fn both_add_to_one_number() {
         // The first one makes the node, whoever that is.
         let we_add = async {
             for _ in 0..ADDS {
-                soon(number.add(1000)).await.unwrap();
+                with_timeout(number.add(1000)).await.unwrap();
             }
         };
         tokio::join!(we_add, theirs.add("long", &long, -1, ADDS));
@@ -79,13 +79,13 @@ fn compressed_data_of_both_are_the_same() {
             let path = format!("{PATH}/{name}");
             let create = ours.create(&path, text).with_parents();
             create.await.unwrap();
-            assert_eq!(theirs.decompressed(&path).await, text);
+            assert_eq!(theirs.get_decompressed(&path).await, text);
             let answer = format!("{text}!");
             theirs.set_compressed(&path, &answer).await;
             plain.sync(&path).await.unwrap();
             assert_eq!(ours.get_data(&path).await.unwrap().data, answer);
             assert!(plain.get_data(&path).await.unwrap().data.len() < 1000);
-            soon(cache.catch_up()).await.unwrap();
+            with_timeout(cache.sync()).await.unwrap();
             assert_eq!(cache.get(&path).unwrap().data(), answer.as_bytes());
         }
     });

@@ -249,7 +249,7 @@ fn take_over(
     compare_digests(directory);
     let target = Target::start_in(kind, options.clone(), directory).unwrap();
     let found = dump::tree(target.addr()).unwrap();
-    let differences = dump::differences(before, &found);
+    let differences = dump::diff(before, &found);
     assert!(
         differences.is_empty(),
         "{kind:?} does not serve what was written before:\n{differences}"
@@ -258,7 +258,7 @@ fn take_over(
     let after = dump::tree(target.addr()).unwrap();
     assert!(after.contains_key(&format!("/{name}/ephemeral")));
     // Dropped with the session open, and without a word to the server.
-    connection.hang_up();
+    connection.close();
     after
 }
 
@@ -270,7 +270,7 @@ fn change_places(options: &Options) {
         let mut connection = write_all_kinds(target.addr(), "ours-1");
         write_the_longest_transaction(&mut connection);
         let tree = dump::tree(target.addr()).unwrap();
-        connection.hang_up();
+        connection.close();
         tree
     };
     assert_eq!(first["/ours-1/plain"].stat.version, 4);
@@ -344,7 +344,7 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
 fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
     let directory = tempfile::tempdir().unwrap();
     let target = Target::start_in(Kind::Ensemble, options(), directory.path()).unwrap();
-    write_all_kinds(target.addr(), "ours").hang_up();
+    write_all_kinds(target.addr(), "ours").close();
     let mut before = dump::Tree::new();
     for _ in 0..3 {
         // Each time another member is asked, which may be a little behind.
@@ -365,7 +365,7 @@ fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
         for tree in [&mut before, &mut after] {
             tree.remove("/zookeeper/config");
         }
-        let differences = dump::differences(&before, &after);
+        let differences = dump::diff(&before, &after);
         assert!(differences.is_empty(), "{differences}");
         let mut words = std::net::TcpStream::connect(target.addr()).unwrap();
         words.write_all(b"mntr").unwrap();
@@ -426,7 +426,7 @@ fn a_directory_whose_log_was_lost_under_writes_changes_places() {
             assert_eq!(call(&mut connection, OpCode::CREATE, &again), ErrorCode::OK);
             files(path, "snapshot.").last().unwrap().0 >= last
         });
-        connection.hang_up();
+        connection.close();
         drop(target);
         leave_only_a_snapshot_named(path, 5);
         let options = options();
@@ -451,7 +451,7 @@ fn a_directory_whose_log_was_lost_under_writes_changes_places() {
         assert!(changed.len() > 3, "{changed:?}");
         let child = create("/before/after", b"x", open(), 0);
         assert_eq!(call(&mut connection, OpCode::CREATE, &child), ErrorCode::OK);
-        connection.hang_up();
+        connection.close();
         let tree = dump::tree(target.addr()).unwrap();
         for node in changed {
             assert_eq!(tree[node].data, after, "{first:?} {node}");
@@ -475,7 +475,7 @@ fn a_history_that_passes_the_end_of_a_counter_changes_places() {
         drop(Target::start_in(first, options(), path).unwrap());
         leave_only_a_snapshot_named(path, 0xffff_fff8);
         let target = Target::start_in(first, options(), path).unwrap();
-        write_all_kinds(target.addr(), "first").hang_up();
+        write_all_kinds(target.addr(), "first").close();
         let tree = dump::tree(target.addr()).unwrap();
         let zxids = ["/first/plain", "/first"].map(|node| tree[node].stat.pzxid);
         assert!(
@@ -538,9 +538,9 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
         log.append([(header.zxid, &payload[..])]).unwrap();
         tree.apply(&header, txn, None, &mut Vec::new());
         if walk.is_none() {
-            let mut begun = tree.begin_snapshot();
+            let mut begun = tree.start_snapshot();
             let mut acls = BytesMut::new();
-            while !tree.snapshot_acls(&mut begun, Budget::PIECE, &mut acls) {}
+            while !tree.snapshot_acls(&mut begun, Budget::DEFAULT_LIMIT, &mut acls) {}
             put_count(&mut out, 0);
             put_count(&mut out, begun.acl_count());
             out.unsplit(acls);
@@ -549,7 +549,7 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
     }
     log.close().unwrap();
     let mut walk = walk.unwrap();
-    while !tree.snapshot_nodes(&mut walk, Budget::PIECE, &mut out) {}
+    while !tree.snapshot_nodes(&mut walk, Budget::DEFAULT_LIMIT, &mut out) {}
     let mut writer = SnapshotWriter::create(disk(), &files, walk.zxid, Compression::None).unwrap();
     writer.write(&out).unwrap();
     writer.finish(Some(tree.snapshot_digest())).unwrap();

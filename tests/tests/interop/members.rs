@@ -6,17 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use testkit::apache::Distribution;
 use testkit::dump;
-use testkit::wait::{PATIENCE, blocking, eventually, soon};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::mixed::Kind::{Apache, Ours};
-use tests::mixed::{Kind, Mixed};
-use tests::{fencing, partitions, promises};
+use tests::mixed::{Kind, MixedEnsemble};
+use tests::{fencing, guarantees, partitions};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
 async fn serve_together(kinds: &[Kind], observers: usize) {
-    let apache = Distribution::chosen().unwrap();
-    let ensemble = Mixed::start(Some(&apache), kinds, observers).await;
-    assert_eq!(ensemble.until_all_serve().await, kinds.len() - 1);
+    let apache = Distribution::from_env().unwrap();
+    let ensemble = MixedEnsemble::start(Some(&apache), kinds, observers).await;
+    assert_eq!(ensemble.wait_all_serving().await, kinds.len() - 1);
     let all = kinds.len() + observers;
     let mut clients = Vec::new();
     for member in 0..all {
@@ -31,7 +31,7 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
         let create = client.create(&path, "x").mode(CreateMode::Ephemeral);
         create.await.unwrap();
         for watch in watches {
-            soon(watch).await;
+            with_timeout(watch).await;
         }
         client.set_data(&path, "y").await.unwrap();
         for other in &clients {
@@ -46,7 +46,7 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
     let session = traveller.session_id();
     for member in (1..all).chain([0]) {
         traveller.update_hosts(ensemble.addr(member)).unwrap();
-        eventually("it is there", PATIENCE, async || {
+        eventually("it is there", WAIT_TIMEOUT, async || {
             let moved = !traveller.state().is_connected();
             let answers = traveller.exists("/0").await.ok()?.is_some();
             (answers && !moved).then_some(())
@@ -54,9 +54,9 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
         .await;
         assert_eq!(traveller.session_id(), session);
     }
-    soon(traveller.close()).await.unwrap();
+    with_timeout(traveller.close()).await.unwrap();
     for other in &clients {
-        eventually("its node goes with it", PATIENCE, async || {
+        eventually("its node goes with it", WAIT_TIMEOUT, async || {
             other.exists("/0").await.unwrap().is_none().then_some(())
         })
         .await;
@@ -87,50 +87,50 @@ const MOST_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn a_leader_of_ours_that_is_killed_costs_our_clients_nothing() {
-    let apache = Distribution::chosen().unwrap();
-    promises::a_killed_leader_costs_clients_nothing(Some(&apache), &MOST_OURS).await;
+    let apache = Distribution::from_env().unwrap();
+    guarantees::clients_stay_connected_when_leader_is_killed(Some(&apache), &MOST_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn a_silent_leader_of_ours_is_replaced() {
-    let apache = Distribution::chosen().unwrap();
-    promises::a_silent_leader_is_replaced(Some(&apache), &MOST_OURS).await;
+    let apache = Distribution::from_env().unwrap();
+    guarantees::paused_leader_is_replaced(Some(&apache), &MOST_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn one_of_ours_without_its_disk_elects_none_of_apache_zookeeper() {
-    let apache = Distribution::chosen().unwrap();
-    promises::a_lost_disk_elects_nobody(Some(&apache), &[Apache, Ours, Ours]).await;
+    let apache = Distribution::from_env().unwrap();
+    guarantees::wiped_member_does_not_form_quorum(Some(&apache), &[Apache, Ours, Ours]).await;
 }
 
 /// Two of ours and one of Apache ZooKeeper: each leads once, and its clients and those of the others write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn each_of_three_leads_in_turn() {
-    let apache = Distribution::chosen().unwrap();
+    let apache = Distribution::from_env().unwrap();
     let kinds = [Ours, Apache, Ours];
-    let mut ensemble = Mixed::start(Some(&apache), &kinds, 0).await;
-    let client = Client::connect(ensemble.addrs()).await.unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &kinds, 0).await;
+    let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/all", "").await.unwrap();
     let mut leader = 2;
     for next in [1, 0, 2] {
         // Whoever is to lead has something that the third one lacks.
         let third = 3 - leader - next;
         ensemble.kill(third).await;
-        ensemble.until_all_serve().await;
+        ensemble.wait_all_serving().await;
         client.create(format!("/all/{next}"), "").await.unwrap();
-        eventually("both have it", PATIENCE, async || {
+        eventually("both have it", WAIT_TIMEOUT, async || {
             let name = format!("/all/{next}");
             ensemble.has_written(next, name.as_bytes()).then_some(())
         })
         .await;
         ensemble.kill(leader).await;
-        ensemble.run(third, kinds[third]).await;
-        assert_eq!(ensemble.until_all_serve().await, next);
-        ensemble.run(leader, kinds[leader]).await;
-        ensemble.until_all_serve().await;
+        ensemble.start_member(third, kinds[third]).await;
+        assert_eq!(ensemble.wait_all_serving().await, next);
+        ensemble.start_member(leader, kinds[leader]).await;
+        ensemble.wait_all_serving().await;
         for member in 0..3 {
             let client = Client::connect(ensemble.addr(member)).await.unwrap();
             let path = format!("/all/{next}-{member}");
@@ -145,17 +145,17 @@ async fn each_of_three_leads_in_turn() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::prepare("reconfigEnabled=true", Some(&apache), 3, 0);
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::prepare("reconfigEnabled=true", Some(&apache), 3, 0);
     for member in [0, 1] {
-        ensemble.run(member, Apache).await;
+        ensemble.start_member(member, Apache).await;
     }
-    ensemble.until_all_serve().await;
+    ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
     client.create("/a", "").await.unwrap();
     // It would be elected: its number is the greatest.
-    ensemble.run(2, Kind::Process).await;
-    eventually("it says why", PATIENCE, async || {
+    ensemble.start_member(2, Kind::Process).await;
+    eventually("it says why", WAIT_TIMEOUT, async || {
         ensemble
             .log(2)
             .contains("reconfigEnabled=true")
@@ -163,8 +163,8 @@ async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
     })
     .await;
     ensemble.kill(0).await;
-    ensemble.run(0, Apache).await;
-    eventually("the others serve", PATIENCE, async || {
+    ensemble.start_member(0, Apache).await;
+    eventually("the others serve", WAIT_TIMEOUT, async || {
         let modes = (ensemble.mode(0).await?, ensemble.mode(1).await?);
         [&modes.0, &modes.1]
             .contains(&&"leader".to_owned())
@@ -176,7 +176,7 @@ async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
 }
 
 /// All members have the same nodes, with all of their Stats and access lists.
-async fn are_equal(ensemble: &Mixed) {
+async fn are_equal(ensemble: &MixedEnsemble) {
     let mut first = None;
     for member in 0..3 {
         let reader = Client::connect(ensemble.addr(member)).await.unwrap();
@@ -187,21 +187,23 @@ async fn are_equal(ensemble: &Mixed) {
         let config = tree.get_mut("/zookeeper/config").unwrap();
         config.stat.mtime = 0;
         let first = first.get_or_insert_with(|| tree.clone());
-        let differences = dump::differences(first, &tree);
+        let differences = dump::diff(first, &tree);
         assert!(*first == tree, "member {member} differs:\n{differences}");
     }
 }
 
 /// The first member is away, and then comes with an empty disk. The last one leads.
 async fn catches_up(learner: Kind, others: Kind) {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::start(Some(&apache), &[learner, others, others], 0).await;
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[learner, others, others], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     // A member that has lost all it ever wrote gets an image, as one with an empty disk.
-    eventually("it is in the log of the learner", PATIENCE, async || {
-        ensemble.has_written(0, b"/all").then_some(())
-    })
+    eventually(
+        "it is in the log of the learner",
+        WAIT_TIMEOUT,
+        async || ensemble.has_written(0, b"/all").then_some(()),
+    )
     .await;
     for is_wiped in [false, true] {
         ensemble.kill(0).await;
@@ -212,8 +214,8 @@ async fn catches_up(learner: Kind, others: Kind) {
         if is_wiped {
             ensemble.wipe(0);
         }
-        ensemble.run(0, learner).await;
-        ensemble.until_all_serve().await;
+        ensemble.start_member(0, learner).await;
+        ensemble.wait_all_serving().await;
         are_equal(&ensemble).await;
         let (member, told) = match (learner, is_wiped) {
             (Apache, false) => (0, "Getting a diff from the leader"),
@@ -243,11 +245,11 @@ async fn ours_gives_apache_zookeeper_what_it_lacks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn ours_sends_apache_zookeeper_an_image() {
-    let apache = Distribution::chosen().unwrap();
+    let apache = Distribution::from_env().unwrap();
     // What is old is removed when a member starts.
     let settings = "snapCount=20\nautopurge.purgeInterval=1\nautopurge.snapRetainCount=3\n";
     let kinds = [Apache, Ours, Ours];
-    let mut ensemble = Mixed::start_with(settings, Some(&apache), &kinds, 0).await;
+    let mut ensemble = MixedEnsemble::start_with(settings, Some(&apache), &kinds, 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     ensemble.kill(0).await;
@@ -258,16 +260,16 @@ async fn ours_sends_apache_zookeeper_an_image() {
     }
     for member in [1, 2] {
         ensemble.kill(member).await;
-        ensemble.run(member, Ours).await;
-        ensemble.until_all_serve().await;
-        eventually("its first log is purged", PATIENCE, async || {
-            let first = ensemble.data(member).join("version-2/log.100000001");
+        ensemble.start_member(member, Ours).await;
+        ensemble.wait_all_serving().await;
+        eventually("its first log is purged", WAIT_TIMEOUT, async || {
+            let first = ensemble.data_dir(member).join("version-2/log.100000001");
             (!first.exists()).then_some(())
         })
         .await;
     }
-    ensemble.run(0, Apache).await;
-    ensemble.until_all_serve().await;
+    ensemble.start_member(0, Apache).await;
+    ensemble.wait_all_serving().await;
     are_equal(&ensemble).await;
     let (log, told) = (ensemble.log(0), "Getting a snapshot from leader");
     assert!(log.contains(told), "nobody says {told:?}:\n{log}");
@@ -275,39 +277,39 @@ async fn ours_sends_apache_zookeeper_an_image() {
 
 /// The last member leads, and writes what nobody else has before it is killed. The others go on without that.
 async fn forgets_its_tail(former: Kind, others: Kind) {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::start(Some(&apache), &[others, others, former], 0).await;
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[others, others, former], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     for member in [0, 1] {
-        eventually("both have the same", PATIENCE, async || {
+        eventually("both have the same", WAIT_TIMEOUT, async || {
             ensemble.has_written(member, b"/all").then_some(())
         })
         .await;
     }
     // Were they gone, the leader would give up at once.
     for member in [0, 1] {
-        ensemble.freeze(member, true);
+        ensemble.set_paused(member, true);
     }
     let lost = tokio::spawn({
         let client = client.without_retries();
         async move { client.create("/all/tail", "").await }
     });
-    eventually("it is in the log", PATIENCE, async || {
+    eventually("it is in the log", WAIT_TIMEOUT, async || {
         ensemble.has_written(2, b"/all/tail").then_some(())
     })
     .await;
     for member in [2, 0, 1] {
         ensemble.kill(member).await;
     }
-    assert!(soon(lost).await.unwrap().is_err());
+    assert!(with_timeout(lost).await.unwrap().is_err());
     drop(client);
     for member in [0, 1] {
-        ensemble.run(member, others).await;
+        ensemble.start_member(member, others).await;
     }
-    assert_eq!(ensemble.until_all_serve().await, 1);
-    ensemble.run(2, former).await;
-    ensemble.until_all_serve().await;
+    assert_eq!(ensemble.wait_all_serving().await, 1);
+    ensemble.start_member(2, former).await;
+    ensemble.wait_all_serving().await;
     match former {
         Apache => {
             let log = ensemble.log(2);
@@ -356,9 +358,9 @@ async fn write(client: Client, ends: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::start(Some(&apache), &[Apache; 3], 0).await;
-    let client = Client::connect(ensemble.addrs()).await.unwrap();
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[Apache; 3], 0).await;
+    let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let session = client.session_id();
     client.create("/all", "").await.unwrap();
     let create = client.create("/mine", "").mode(CreateMode::Ephemeral);
@@ -370,12 +372,12 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
             ensemble.kill(member).await;
             // The others go on without it.
             client.sync("/").await.unwrap();
-            ensemble.run(member, kind).await;
-            ensemble.until_all_serve().await;
+            ensemble.start_member(member, kind).await;
+            ensemble.wait_all_serving().await;
         }
     }
     ends.store(true, Ordering::Relaxed);
-    let written = soon(writing).await.unwrap();
+    let written = with_timeout(writing).await.unwrap();
     assert_eq!(client.session_id(), session, "the session is the first one");
     assert!(client.exists("/mine").await.unwrap().is_some());
     for member in 0..3 {
@@ -394,10 +396,10 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn early_rejections_do_not_break_the_connection() {
-    let apache = Distribution::chosen().unwrap();
+    let apache = Distribution::from_env().unwrap();
     let settings = "enableEagerACLCheck=true\nreadonlymode.enabled=true\nlocalSessionsEnabled=true";
-    let mut ensemble = Mixed::prepare(settings, Some(&apache), 2, 0);
-    ensemble.run(0, Apache).await;
+    let mut ensemble = MixedEnsemble::prepare(settings, Some(&apache), 2, 0);
+    ensemble.start_member(0, Apache).await;
     let client = Client::builder(ensemble.addr(0)).unwrap();
     let client = client.allow_read_only(true).connect().await.unwrap();
     for _ in 0..200 {
@@ -407,8 +409,8 @@ async fn early_rejections_do_not_break_the_connection() {
         read.unwrap();
     }
 
-    ensemble.run(1, Apache).await;
-    ensemble.until_all_serve().await;
+    ensemble.start_member(1, Apache).await;
+    ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
     let read_only = vec![Acl {
         perms: Perms::READ,
@@ -431,13 +433,13 @@ async fn early_rejections_do_not_break_the_connection() {
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn old_connections_are_fenced_under_an_apache_leader() {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::start(Some(&apache), &[Ours, Ours, Apache], 0).await;
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Ours, Apache], 0).await;
     for to in 0..2 {
-        fencing::reconnect_with_a_write_in_flight(&ensemble, to).await;
+        fencing::reconnect_with_write_in_flight(&ensemble, to).await;
     }
     for to in 0..3 {
-        fencing::delayed_handshake_with_a_pipelined_write(&ensemble, to).await;
+        fencing::delayed_handshake_with_pipelined_write(&ensemble, to).await;
     }
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
@@ -445,16 +447,16 @@ async fn old_connections_are_fenced_under_an_apache_leader() {
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
-    let apache = Distribution::chosen().unwrap();
-    let mut ensemble = Mixed::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
-    fencing::delayed_handshake_with_a_pipelined_write(&ensemble, 1).await;
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
+    fencing::delayed_handshake_with_pipelined_write(&ensemble, 1).await;
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
 async fn lock_holders_stop_in_time_when_partitioned_with_an_apache_server() {
-    let apache = Distribution::chosen().unwrap();
+    let apache = Distribution::from_env().unwrap();
     for tick_ms in [400, 1000] {
         partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;
     }
@@ -463,6 +465,6 @@ async fn lock_holders_stop_in_time_when_partitioned_with_an_apache_server() {
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn work_survives_a_rolling_restart_of_apache_but_not_a_lost_quorum() {
-    let apache = Distribution::chosen().unwrap();
-    partitions::work_survives_restarts_but_not_a_lost_quorum(Some(&apache), Apache).await;
+    let apache = Distribution::from_env().unwrap();
+    partitions::work_survives_rolling_restart_but_not_quorum_loss(Some(&apache), Apache).await;
 }

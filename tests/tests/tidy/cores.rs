@@ -66,7 +66,7 @@ fn fs_k1_neither_client_nor_recipes_read_the_wall_clock() {
         // So does the registration of an instance.
         .filter(|path| path != "zk-recipes/src/discovery/instance.rs")
         // From when on an item may be taken is in its name, by a clock that all processes have. No session depends on it.
-        .filter(|path| !path.starts_with("zk-recipes/src/work_queues/"))
+        .filter(|path| !path.starts_with("zk-recipes/src/queues/"))
     {
         for clock in ["SystemTime", "UNIX_EPOCH"] {
             if read(&path).contains(clock) {

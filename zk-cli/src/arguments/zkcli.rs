@@ -5,58 +5,58 @@
 use std::ffi::OsString;
 
 /// The options before a command: how `zkCli.sh` writes them, and how they are written here.
-const BEFORE: [(&str, &str); 3] = [
+const GLOBAL_FLAG_ALIASES: [(&str, &str); 3] = [
     ("-server", "--servers"),
-    (CONFIGURATION, "--client-configuration"),
+    (CLIENT_CONFIG_FLAG, "--client-configuration"),
     ("-r", "--read-only"),
 ];
-const CONFIGURATION: &str = "-client-configuration";
+const CLIENT_CONFIG_FLAG: &str = "-client-configuration";
 /// Its timeout has no unit.
-const TIMEOUT: &str = "-timeout";
+const TIMEOUT_FLAG: &str = "-timeout";
 /// Here every command waits for a connection.
-const WAITS: &str = "-waitforconnection";
+const WAIT_FOR_CONNECTION_FLAG: &str = "-waitforconnection";
 /// Options of `reconfig`.
-const OF_RECONFIG: [&str; 4] = ["-add", "-remove", "-members", "-file"];
+const RECONFIG_FLAGS: [&str; 4] = ["-add", "-remove", "-members", "-file"];
 
 /// What says that a watch is wanted, behind a path. `zkCli.sh` takes any word for it, also one that was meant otherwise.
-const WATCH: [&str; 3] = ["true", "watch", "1"];
+const LEGACY_WATCH_ARGS: [&str; 3] = ["true", "watch", "1"];
 
 /// The words of a command line, without the program's name, as they are written here.
-pub(super) fn command_line(words: Vec<OsString>) -> Vec<OsString> {
-    let mut words = words.into_iter().peekable();
-    let mut here: Vec<OsString> = Vec::new();
+pub(super) fn translate_command_line(args: Vec<OsString>) -> Vec<OsString> {
+    let mut args = args.into_iter().peekable();
+    let mut translated: Vec<OsString> = Vec::new();
     // Without a command it is a shell.
-    let mut is_theirs = false;
-    while let Some(word) = words.next_if(|word| word.as_encoded_bytes().starts_with(b"-")) {
-        if let Some((_, ours)) = BEFORE.iter().find(|(theirs, _)| word == *theirs) {
-            here.push((*ours).into());
-            is_theirs |= word == "-server";
-            if word == "-server" || word == CONFIGURATION {
-                here.extend(words.next());
+    let mut has_zkcli_server_flag = false;
+    while let Some(arg) = args.next_if(|arg| arg.as_encoded_bytes().starts_with(b"-")) {
+        if let Some((_, native)) = GLOBAL_FLAG_ALIASES.iter().find(|(zkcli, _)| arg == *zkcli) {
+            translated.push((*native).into());
+            has_zkcli_server_flag |= arg == "-server";
+            if arg == "-server" || arg == CLIENT_CONFIG_FLAG {
+                translated.extend(args.next());
             }
-        } else if word == TIMEOUT {
-            here.push("--session-timeout".into());
-            here.extend(words.next().map(|mut ms| {
+        } else if arg == TIMEOUT_FLAG {
+            translated.push("--session-timeout".into());
+            translated.extend(args.next().map(|mut ms| {
                 ms.push("ms");
                 ms
             }));
-        } else if word != WAITS {
-            let has_value = !word.as_encoded_bytes().contains(&b'=')
-                && TAKE_VALUES.iter().any(|name| word == *name);
-            here.push(word);
-            here.extend(has_value.then(|| words.next()).flatten());
+        } else if arg != WAIT_FOR_CONNECTION_FLAG {
+            let has_value = !arg.as_encoded_bytes().contains(&b'=')
+                && GLOBAL_FLAGS_WITH_VALUE.iter().any(|name| arg == *name);
+            translated.push(arg);
+            translated.extend(has_value.then(|| args.next()).flatten());
         }
     }
-    let command = command(words.collect());
-    if command.is_empty() && is_theirs {
-        here.push("shell".into());
+    let command = translate_command(args.collect());
+    if command.is_empty() && has_zkcli_server_flag {
+        translated.push("shell".into());
     }
-    here.extend(command);
-    here
+    translated.extend(command);
+    translated
 }
 
 /// Our options before a command that have their value in the next word.
-const TAKE_VALUES: [&str; 7] = [
+const GLOBAL_FLAGS_WITH_VALUE: [&str; 7] = [
     "-s",
     "--servers",
     "-o",
@@ -67,50 +67,50 @@ const TAKE_VALUES: [&str; 7] = [
 ];
 
 /// A command and its arguments, as they are written here.
-pub(super) fn command(mut words: Vec<OsString>) -> Vec<OsString> {
-    let name = words
+pub(super) fn translate_command(mut args: Vec<OsString>) -> Vec<OsString> {
+    let name = args
         .first()
         .and_then(|name| name.to_str())
         .unwrap_or_default();
-    let has_options = words
+    let has_options = args
         .iter()
-        .any(|word| word.as_encoded_bytes().starts_with(b"-"));
-    match (name, words.len()) {
+        .any(|arg| arg.as_encoded_bytes().starts_with(b"-"));
+    match (name, args.len()) {
         ("reconfig", _) => {
-            for word in &mut words {
-                if OF_RECONFIG.iter().any(|theirs| word == *theirs) {
-                    *word = format!("-{}", word.display()).into();
+            for arg in &mut args {
+                if RECONFIG_FLAGS.iter().any(|zkcli| arg == *zkcli) {
+                    *arg = format!("-{}", arg.display()).into();
                 }
             }
         }
         ("get" | "ls" | "stat", 3)
-            if !has_options && WATCH.iter().any(|theirs| words[2] == *theirs) =>
+            if !has_options && LEGACY_WATCH_ARGS.iter().any(|zkcli| args[2] == *zkcli) =>
         {
-            words.truncate(2);
-            words.push("-w".into());
+            args.truncate(2);
+            args.push("-w".into());
         }
         // It is the version.
-        ("delete", 3) if !has_options && is_number(&words[2]) => words.insert(2, "-v".into()),
+        ("delete", 3) if !has_options && is_number(&args[2]) => args.insert(2, "-v".into()),
         _ => {}
     }
-    words
+    args
 }
 
-fn is_number(word: &OsString) -> bool {
-    word.as_encoded_bytes().iter().all(u8::is_ascii_digit)
+fn is_number(arg: &OsString) -> bool {
+    arg.as_encoded_bytes().iter().all(u8::is_ascii_digit)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<OsString> {
+    fn split_args(text: &str) -> Vec<OsString> {
         text.split(' ').map(OsString::from).collect()
     }
 
     #[test]
-    fn what_zkcli_takes_is_written_as_here() {
-        for (theirs, ours) in [
+    fn zkcli_syntax_is_translated() {
+        for (zkcli, native) in [
             ("-server zk1:2181", "--servers zk1:2181 shell"),
             ("-server zk1:2181 ls /", "--servers zk1:2181 ls /"),
             (
@@ -134,12 +134,16 @@ mod tests {
             ("ls / watch", "ls / -w"),
             ("delete /a 3", "delete /a -v 3"),
         ] {
-            assert_eq!(command_line(words(theirs)), words(ours), "{theirs}");
+            assert_eq!(
+                translate_command_line(split_args(zkcli)),
+                split_args(native),
+                "{zkcli}"
+            );
         }
     }
 
     #[test]
-    fn what_is_written_as_here_stays() {
+    fn native_syntax_is_unchanged() {
         for text in [
             "-s zk1:2181 ls -s /",
             "-s get /a b",
@@ -153,7 +157,11 @@ mod tests {
             "lock /a -- ls /x -r",
             "-o json get /a",
         ] {
-            assert_eq!(command_line(words(text)), words(text), "{text}");
+            assert_eq!(
+                translate_command_line(split_args(text)),
+                split_args(text),
+                "{text}"
+            );
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use zk_recipes::DistributedBarrier;
 
-use crate::arguments::duration;
-use crate::failure::{Failure, NOT_GRANTED};
+use crate::arguments::parse_duration;
+use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::session::Session;
 
 /// Hold others up for a while: set a barrier, remove it, or wait until it is removed
@@ -37,7 +37,7 @@ enum Action {
     #[command(after_help = "Example: zk barrier /app/migration wait --timeout 2m")]
     Wait {
         /// Wait no longer than this (500ms, 5s, 2m); the exit status is 75 then
-        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         timeout: Option<Duration>,
     },
 }
@@ -55,9 +55,9 @@ impl Barrier {
                 barrier.wait().await?;
             }
             Action::Wait {
-                timeout: Some(limit),
+                timeout: Some(timeout),
             } => {
-                if barrier.wait_timeout(limit).await? {
+                if barrier.wait_timeout(timeout).await? {
                     return Ok(());
                 }
                 if !client.state().is_connected() {
@@ -65,8 +65,11 @@ impl Barrier {
                         "{path}: no server answers in time"
                     )));
                 }
-                let text = "not removed in time; a longer --timeout waits longer";
-                return Err(Failure::with_status(NOT_GRANTED, format!("{path}: {text}")));
+                let message = "not removed in time; a longer --timeout waits longer";
+                return Err(Failure::with_status(
+                    EXIT_NOT_ACQUIRED,
+                    format!("{path}: {message}"),
+                ));
             }
         }
         Ok(())

@@ -4,7 +4,7 @@ use clap::Args;
 use zk_recipes::{CacheChange, CuratorCache};
 
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Print a node and all below it with their data, and a line for each change
@@ -36,7 +36,7 @@ impl Cache {
                 biased;
                 change = changes.next() => change,
                 // The recipe would go on trying.
-                Err(refused) = cache.live() => return Err(refused.into()),
+                Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change else {
                 return Ok(());
@@ -51,11 +51,11 @@ impl Cache {
                         _ => "stale",
                     };
                     let zxid = None;
-                    output.print(&answer::Event { event, path, zxid })?;
+                    output.print(&view::Event { event, path, zxid })?;
                     continue;
                 }
             };
-            output.print(&answer::Cached {
+            output.print(&view::CacheEvent {
                 event,
                 node: &node,
                 old: old.as_ref(),

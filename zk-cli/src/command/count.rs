@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use zk_client::Outcome;
 use zk_recipes::{DistributedAtomicLong, ErrorKind, SharedCount};
 
-use crate::failure::{Failure, NOT_GRANTED};
-use crate::output::{Output, answer};
+use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Read, set or follow a number, such as the leases of a semaphore
@@ -44,17 +44,17 @@ impl Count {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, &self.path);
         // Who only looks creates no node.
-        let is_there = client.exists(path).await?.is_some();
+        let exists = client.exists(path).await?.is_some();
         let count = SharedCount::new(client, path, 0)?;
         let mut print = |number: i32| {
-            output.print(&answer::Number {
+            output.print(&view::Number {
                 path,
                 number: number.into(),
             })
         };
         match self.action {
             CountAction::Set { number } => count.set(number).await?,
-            _ if !is_there => return Err(Failure::no_node(path)),
+            _ if !exists => return Err(Failure::no_node(path)),
             CountAction::Get => print(count.get().await?.value)?,
             CountAction::Watch => {
                 let mut changes = count.changes();
@@ -119,31 +119,31 @@ impl AtomicLong {
         // The recipe would wait for a server for ever.
         client.exists(path).await?;
         let atomic = DistributedAtomicLong::new(client, path)?;
-        let told = |error: zk_recipes::Error| {
+        let to_failure = |error: zk_recipes::Error| {
             if let ErrorKind::OutOfRange = error.kind() {
-                let text = "the sum is out of the range of 64 bits; nothing was added";
-                return Failure::new(format!("{path}: {text}"));
+                let message = "the sum is out of the range of 64 bits; nothing was added";
+                return Failure::new(format!("{path}: {message}"));
             }
             let outcome = error.client_error().map(zk_client::Error::outcome);
             let is_unknown = outcome == Some(Outcome::Unknown);
             let failure = Failure::from(error);
             if is_unknown {
-                return failure.and("the number may be changed; get shows what it is");
+                return failure.with_note("the number may be changed; get shows what it is");
             }
             failure
         };
         let number = match self.action {
             AtomicAction::Get => atomic.get().await?,
-            AtomicAction::Set { number } => return atomic.set(number).await.map_err(told),
-            AtomicAction::Add { number } => atomic.add(number).await.map_err(told)?,
+            AtomicAction::Set { number } => return atomic.set(number).await.map_err(to_failure),
+            AtomicAction::Add { number } => atomic.add(number).await.map_err(to_failure)?,
             AtomicAction::Cas { old, new } => {
-                if atomic.compare_and_set(old, new).await.map_err(told)? {
+                if atomic.compare_and_set(old, new).await.map_err(to_failure)? {
                     return Ok(());
                 }
-                let text = format!("{path}: the number is not {old}; get shows what it is");
-                return Err(Failure::with_status(NOT_GRANTED, text));
+                let message = format!("{path}: the number is not {old}; get shows what it is");
+                return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
             }
         };
-        Ok(output.print(&answer::Number { path, number })?)
+        Ok(output.print(&view::Number { path, number })?)
     }
 }

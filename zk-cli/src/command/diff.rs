@@ -7,12 +7,12 @@ use std::cmp::Ordering;
 use clap::Args;
 use zk_client::{Client, ErrorCode};
 
-use super::others::Others;
-use super::transfer::{Record, below, join, read};
-use super::walk::{BATCH, BATCH_BYTES, Node, Walk};
+use super::target_ensemble::TargetEnsemble;
+use super::transfer::{Record, join_path, read_records, relative_path};
+use super::walk::{MAX_BATCH_BYTES, MAX_BATCH_NODES, Node, Walk};
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::answer::{Difference, What};
+use crate::output::view::{Difference, DifferenceKind};
 use crate::session::Session;
 
 /// Compare a node and all below it with others, also on other servers
@@ -33,98 +33,108 @@ pub(crate) struct Diff {
     #[arg(required_unless_present = "others")]
     second: Option<String>,
     #[command(flatten)]
-    others: Others,
+    others: TargetEnsemble,
     /// Compare ephemeral nodes, too
     #[arg(long)]
     ephemeral: bool,
 }
 
 /// Something differs.
-const DIFFERS: u8 = 1;
+const EXIT_DIFFERENT: u8 = 1;
 
 impl Diff {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        let others = self.others.session(session).map_err(Failure::trouble)?;
-        let done = self.compare(session, others.as_ref(), output).await;
-        if let Some(others) = others {
-            others.close().await;
+        let target = self
+            .others
+            .session(session)
+            .map_err(Failure::with_trouble_status)?;
+        let result = self.compare(session, target.as_ref(), output).await;
+        if let Some(target) = target {
+            target.close().await;
         }
-        done.map_err(Failure::trouble)
+        result.map_err(Failure::with_trouble_status)
     }
 
     async fn compare(
         &self,
         session: &Session,
-        others: Option<&Session>,
+        target: Option<&Session>,
         output: &Output,
     ) -> Result<u8, Failure> {
         let second = self.second.as_ref().unwrap_or(&self.first);
-        let mut trees = Trees {
+        let mut walk = PairedWalk {
             sides: [
                 Side::new(session, &self.first, false)?,
-                Side::new(others.unwrap_or(session), second, others.is_some())?,
+                Side::new(target.unwrap_or(session), second, target.is_some())?,
             ],
-            next: [None, None],
-            has_ephemeral: self.ephemeral,
+            peeked: [None, None],
+            include_ephemeral: self.ephemeral,
         };
-        tokio::try_join!(trees.sides[0].sync(), trees.sides[1].sync())?;
+        tokio::try_join!(walk.sides[0].sync(), walk.sides[1].sync())?;
         let mut status = 0;
         loop {
             let (mut steps, mut bytes) = (Vec::new(), 0);
-            while steps.len() < BATCH
-                && bytes < BATCH_BYTES
-                && let Some(step) = trees.step().await?
+            while steps.len() < MAX_BATCH_NODES
+                && bytes < MAX_BATCH_BYTES
+                && let Some(step) = walk.step().await?
             {
                 if let Step::Both(nodes) = &step {
-                    bytes += nodes.iter().map(Node::bytes).sum::<usize>();
+                    bytes += nodes.iter().map(Node::data_len).sum::<usize>();
                 }
                 steps.push(step);
             }
             if steps.is_empty() {
                 return Ok(status);
             }
-            if tell(&trees.sides, &steps, output).await? {
-                status = DIFFERS;
+            if print_differences(&walk.sides, &steps, output).await? {
+                status = EXIT_DIFFERENT;
             }
         }
     }
 }
 
 /// Whether something differs.
-async fn tell(sides: &[Side<'_>; 2], steps: &[Step], output: &Output) -> Result<bool, Failure> {
-    let of = |side: usize| {
+async fn print_differences(
+    sides: &[Side<'_>; 2],
+    steps: &[Step],
+    output: &Output,
+) -> Result<bool, Failure> {
+    let nodes_on = |side: usize| {
         steps.iter().filter_map(move |step| match step {
             Step::Both(nodes) => Some(&nodes[side]),
             Step::Only(..) => None,
         })
     };
-    let (first, second) = tokio::try_join!(sides[0].read(of(0)), sides[1].read(of(1)))?;
+    let (first, second) = tokio::try_join!(
+        sides[0].read_records(nodes_on(0)),
+        sides[1].read_records(nodes_on(1))
+    )?;
     let mut pairs = first.iter().zip(&second);
     let mut found = Vec::new();
     for step in steps {
         let (path, differences) = match step {
             Step::Only(side, node) => {
-                let path = below(sides[*side].top, &node.path);
-                (path, vec![What::Only(*side)])
+                let path = relative_path(sides[*side].root, &node.path);
+                (path, vec![DifferenceKind::Only(*side)])
             }
             Step::Both([node, _]) => {
                 let mut differences = Vec::new();
                 // One of them may be gone since.
-                if let Some((Some(one), Some(other))) = pairs.next() {
-                    if one.data != other.data {
-                        differences.push(What::Data([&one.data, &other.data]));
+                if let Some((Some(left), Some(right))) = pairs.next() {
+                    if left.data != right.data {
+                        differences.push(DifferenceKind::Data([&left.data, &right.data]));
                     }
-                    if one.acl != other.acl {
-                        differences.push(What::Acl([&one.acl, &other.acl]));
+                    if left.acl != right.acl {
+                        differences.push(DifferenceKind::Acl([&left.acl, &right.acl]));
                     }
                 }
-                (below(sides[0].top, &node.path), differences)
+                (relative_path(sides[0].root, &node.path), differences)
             }
         };
-        found.extend(differences.into_iter().map(|what| Difference {
+        found.extend(differences.into_iter().map(|kind| Difference {
             path,
-            names: [sides[0].name(path), sides[1].name(path)],
-            what,
+            names: [sides[0].display_name(path), sides[1].display_name(path)],
+            kind,
             is_brief: output.quiet,
         }));
     }
@@ -136,64 +146,64 @@ async fn tell(sides: &[Side<'_>; 2], steps: &[Step], output: &Output) -> Result<
 struct Side<'a> {
     session: &'a Session,
     client: &'a Client,
-    top: &'a str,
+    root: &'a str,
     walk: Walk<'a>,
     /// It is on the servers that `--to` names.
-    is_elsewhere: bool,
+    is_on_target: bool,
 }
 
 impl<'a> Side<'a> {
-    fn new(session: &'a Session, top: &'a str, is_elsewhere: bool) -> Result<Self, Failure> {
+    fn new(session: &'a Session, root: &'a str, is_on_target: bool) -> Result<Self, Failure> {
         let client = session.client()?;
-        let walk = Walk::of(client, top).without_own(session.chroot()?.as_deref());
+        let walk = Walk::new(client, root).skip_system_nodes(session.chroot()?.as_deref());
         Ok(Self {
             session,
             client,
-            top,
+            root,
             walk,
-            is_elsewhere,
+            is_on_target,
         })
     }
 
     /// A server that lags behind would show differences that are none, such as those to a copy that was just made.
     async fn sync(&self) -> Result<(), Failure> {
-        match self.client.sync(self.top).await {
+        match self.client.sync(self.root).await {
             // It is cut off from the others, and the user has allowed that.
             Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => Ok(()),
-            synced => synced.map_err(|error| self.blamed(error.into())),
+            synced => synced.map_err(|error| self.contextualize(error.into())),
         }
     }
 
     async fn next(&mut self) -> Result<Option<Node>, Failure> {
         let next = self.walk.next().await;
-        next.map_err(|failure| self.blamed(failure))
+        next.map_err(|failure| self.contextualize(failure))
     }
 
-    async fn read(
+    async fn read_records(
         &self,
         nodes: impl Iterator<Item = &Node>,
     ) -> Result<Vec<Option<Record>>, Failure> {
-        let read = read(self.client, self.top, nodes).await;
-        read.map_err(|failure| self.blamed(failure))
+        let records = read_records(self.client, self.root, nodes).await;
+        records.map_err(|failure| self.contextualize(failure))
     }
 
-    fn blamed(&self, failure: Failure) -> Failure {
-        match self.is_elsewhere {
-            true => failure.on_others(self.session),
+    fn contextualize(&self, failure: Failure) -> Failure {
+        match self.is_on_target {
+            true => failure.for_target(self.session),
             false => failure,
         }
     }
 
     /// Those that lead from the topmost node to this one.
-    fn names<'b>(&self, node: &'b Node) -> impl Iterator<Item = &'b str> + use<'b> {
-        below(self.top, &node.path).split('/')
+    fn path_segments<'b>(&self, node: &'b Node) -> impl Iterator<Item = &'b str> + use<'b> {
+        relative_path(self.root, &node.path).split('/')
     }
 
     /// How people know what is at a path below the topmost node.
-    fn name(&self, below: &str) -> String {
+    fn display_name(&self, relative_path: &str) -> String {
         let servers = self.session.settings().servers;
-        let servers = servers.filter(|_| self.is_elsewhere);
-        let path = join(self.top, below);
+        let servers = servers.filter(|_| self.is_on_target);
+        let path = join_path(self.root, relative_path);
         servers.map_or_else(|| path.clone(), |servers| format!("{servers}{path}"))
     }
 }
@@ -205,44 +215,46 @@ enum Step {
     Both([Node; 2]),
 }
 
-struct Trees<'a> {
+struct PairedWalk<'a> {
     sides: [Side<'a>; 2],
     /// Those that were reached and not compared yet.
-    next: [Option<Node>; 2],
-    has_ephemeral: bool,
+    peeked: [Option<Node>; 2],
+    include_ephemeral: bool,
 }
 
-impl Trees<'_> {
+impl PairedWalk<'_> {
     /// Nothing at the end.
     async fn step(&mut self) -> Result<Option<Step>, Failure> {
-        for (side, next) in self.sides.iter_mut().zip(&mut self.next) {
-            while next.is_none()
+        for (side, peeked) in self.sides.iter_mut().zip(&mut self.peeked) {
+            while peeked.is_none()
                 && let Some(node) = side.next().await?
             {
                 // Those that the user names are compared in any case.
-                let is_compared = self.has_ephemeral || node.depth == 0 || !node.is_ephemeral();
-                *next = Some(node).filter(|_| is_compared);
+                let is_compared = self.include_ephemeral || node.depth == 0 || !node.is_ephemeral();
+                *peeked = Some(node).filter(|_| is_compared);
             }
         }
         let [first, second] = &self.sides;
-        let (only, node) = match std::mem::take(&mut self.next) {
+        let (only_side, node) = match std::mem::take(&mut self.peeked) {
             [None, None] => return Ok(None),
-            [Some(one), None] => (0, one),
-            [None, Some(other)] => (1, other),
+            [Some(left), None] => (0, left),
+            [None, Some(right)] => (1, right),
             // A node comes before its children, and those before its next sibling.
-            [Some(one), Some(other)] => match first.names(&one).cmp(second.names(&other)) {
-                Ordering::Equal => return Ok(Some(Step::Both([one, other]))),
-                Ordering::Less => {
-                    self.next[1] = Some(other);
-                    (0, one)
+            [Some(left), Some(right)] => {
+                match first.path_segments(&left).cmp(second.path_segments(&right)) {
+                    Ordering::Equal => return Ok(Some(Step::Both([left, right]))),
+                    Ordering::Less => {
+                        self.peeked[1] = Some(right);
+                        (0, left)
+                    }
+                    Ordering::Greater => {
+                        self.peeked[0] = Some(left);
+                        (1, right)
+                    }
                 }
-                Ordering::Greater => {
-                    self.next[0] = Some(one);
-                    (1, other)
-                }
-            },
+            }
         };
-        self.sides[only].walk.leave(node.depth);
-        Ok(Some(Step::Only(only, node)))
+        self.sides[only_side].walk.skip_subtree(node.depth);
+        Ok(Some(Step::Only(only_side, node)))
     }
 }

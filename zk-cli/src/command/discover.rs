@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use zk_recipes::{ServiceDiscovery, ServiceInstance};
 
-use super::presence::show;
+use super::persistent_node::supervise_node;
 use crate::failure::Failure;
 use crate::hold::Signals;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Register an instance of a service, or list those that are there
@@ -37,7 +37,7 @@ enum Action {
 
 impl Discover {
     /// What it holds something for, if it does.
-    pub(super) fn command(&self) -> Option<&[OsString]> {
+    pub(super) fn child_command(&self) -> Option<&[OsString]> {
         match &self.action {
             Action::Register(register) => Some(&register.command),
             _ => None,
@@ -46,13 +46,13 @@ impl Discover {
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let client = session.client()?;
-        let services = ServiceDiscovery::new(client, &*self.path)?;
+        let discovery = ServiceDiscovery::new(client, &*self.path)?;
         // The recipe would wait for a server for ever.
         client.exists(&*self.path).await?;
         match self.action {
-            Action::Register(register) => return register.run(&services, output).await,
-            Action::Query(query) => query.run(&services, output).await,
-            Action::Watch(watch) => watch.run(&services, output).await,
+            Action::Register(register) => return register.run(&discovery, output).await,
+            Action::Query(query) => query.run(&discovery, output).await,
+            Action::Watch(watch) => watch.run(&discovery, output).await,
         }
         .map(|()| 0)
     }
@@ -84,27 +84,27 @@ struct Register {
     #[arg(long, value_name = "PORT")]
     ssl_port: Option<u16>,
     /// What else it tells its clients
-    #[arg(long, value_name = "JSON", value_parser = json, allow_hyphen_values = true)]
+    #[arg(long, value_name = "JSON", value_parser = parse_json, allow_hyphen_values = true)]
     payload: Option<Value>,
     /// Be registered while this command runs, instead of until standard input ends
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
 
-fn json(text: &str) -> Result<Value, String> {
+fn parse_json(text: &str) -> Result<Value, String> {
     serde_json::from_str(text)
         .map_err(|error| format!("{error}; text is written with quotes, as in '\"text\"'"))
 }
 
 impl Register {
-    async fn run(self, services: &ServiceDiscovery, output: &mut Output) -> Result<u8, Failure> {
-        let mut signals = Signals::handle(&self.command)?;
-        let mut here = ServiceInstance::builder(self.name).id(self.id).build();
-        (here.address, here.payload) = (self.address, self.payload);
-        (here.port, here.ssl_port) = (self.port, self.ssl_port);
-        let registration = services.register(here)?;
+    async fn run(self, discovery: &ServiceDiscovery, output: &mut Output) -> Result<u8, Failure> {
+        let mut signals = Signals::install(&self.command)?;
+        let mut instance = ServiceInstance::builder(self.name).id(self.id).build();
+        (instance.address, instance.payload) = (self.address, self.payload);
+        (instance.port, instance.ssl_port) = (self.port, self.ssl_port);
+        let registration = discovery.register(instance)?;
         let (path, changes) = (registration.path().as_str(), registration.state_changes());
-        show(path, changes, &self.command, &mut signals, output).await
+        supervise_node(path, changes, &self.command, &mut signals, output).await
     }
 }
 
@@ -124,11 +124,11 @@ struct Query {
 }
 
 impl Query {
-    async fn run(self, services: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
-        let service = services.cache(&self.name)?;
-        service.live().await?;
-        output.print(&answer::Instances(&service.instances()))?;
-        for error in service.unreadable() {
+    async fn run(self, discovery: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
+        let cache = discovery.cache(&self.name)?;
+        cache.wait_live().await?;
+        output.print(&view::Instances(&cache.instances()))?;
+        for error in cache.invalid_instances() {
             // All others are listed.
             let _status = Failure::from(error).report();
         }
@@ -152,20 +152,20 @@ struct Watch {
 }
 
 impl Watch {
-    async fn run(self, services: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
+    async fn run(self, discovery: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
         let path = format!(
             "{}/{}",
-            services.path().as_str().trim_end_matches('/'),
+            discovery.path().as_str().trim_end_matches('/'),
             self.name
         );
-        let service = services.cache(&self.name)?;
-        let (mut changes, mut is_first) = (service.changes(), true);
+        let cache = discovery.cache(&self.name)?;
+        let (mut changes, mut is_first) = (cache.changes(), true);
         loop {
             let change = tokio::select! {
                 biased;
                 change = changes.next() => change,
                 // The recipe would go on trying.
-                Err(refused) = service.live() => return Err(refused.into()),
+                Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change.transpose()? else {
                 return Ok(());
@@ -176,7 +176,7 @@ impl Watch {
                 ("changed", &change.changed),
             ] {
                 for instance in instances {
-                    output.print(&answer::Instance {
+                    output.print(&view::InstanceEvent {
                         event,
                         path: &path,
                         instance,
@@ -185,7 +185,7 @@ impl Watch {
             }
             if std::mem::take(&mut is_first) {
                 let (event, path, zxid) = ("watching", &path, None);
-                output.print(&answer::Event { event, path, zxid })?;
+                output.print(&view::Event { event, path, zxid })?;
             }
         }
     }

@@ -4,11 +4,14 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use zk_recipes::{DistributedDoubleBarrier, ErrorKind, Inside};
+use zk_recipes::{DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind};
 
-use crate::failure::{BY_SIGNAL, Failure, LOST, NOT_GRANTED};
-use crate::hold::{End, HoldArguments, InSession, Patience, Signals, granted, keep, waiting};
-use crate::output::{Output, answer};
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_SIGNAL_BASE, Failure};
+use crate::hold::{
+    HoldArguments, HoldOutcome, SessionHold, Signals, WaitMode, acquire_interruptibly,
+    run_while_held, wait_progress,
+};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Run a command when all members are there, and end when all have done their work
@@ -37,80 +40,82 @@ pub(crate) struct DoubleBarrier {
 
 impl DoubleBarrier {
     /// What it holds something for.
-    pub(super) fn command(&self) -> &[OsString] {
-        self.hold.command()
+    pub(super) fn child_command(&self) -> &[OsString] {
+        self.hold.child_command()
     }
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let (client, path) = (&self.hold.client(session)?, self.path.as_str());
-        let mut signals = Signals::handle(self.hold.command())?;
+        let mut signals = Signals::install(self.hold.child_command())?;
         let barrier = DistributedDoubleBarrier::new(client, path, self.members)?;
-        let inside = granted(&self.hold, client, path, &mut signals, async |patience| {
-            // The recipe would wait for a server for ever.
-            client.exists(path).await?;
-            Ok(match patience {
-                Patience::Endless => Some(barrier.enter().await?),
-                Patience::Limited(limit) => barrier.enter_timeout(limit).await?,
-                Patience::None => barrier.enter_timeout(Duration::ZERO).await?,
-            })
-        });
-        let inside = waiting::told_of_members(&barrier, self.members, output, inside).await?;
-        let inside = inside.ok_or_else(|| {
-            let remedy = self.hold.remedy_for_waiting();
-            let text = format!("{path}: not all members came in time; group {path} members lists who is there, {remedy}");
-            Failure::with_status(NOT_GRANTED, text)
+        let guard =
+            acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
+                // The recipe would wait for a server for ever.
+                client.exists(path).await?;
+                Ok(match wait_mode {
+                    WaitMode::Forever => Some(barrier.enter().await?),
+                    WaitMode::Timeout(timeout) => barrier.enter_timeout(timeout).await?,
+                    WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await?,
+                })
+            });
+        let guard =
+            wait_progress::report_while_entering(&barrier, self.members, output, guard).await?;
+        let guard = guard.ok_or_else(|| {
+            let hint = self.hold.wait_longer_hint();
+            let message = format!("{path}: not all members came in time; group {path} members lists who is there, {hint}");
+            Failure::with_status(EXIT_NOT_ACQUIRED, message)
         })?;
         let (event, zxid) = ("entered", None);
-        let entered = answer::Event { event, path, zxid };
+        let entered = view::Event { event, path, zxid };
         // If it is another session already, `leave` says so.
-        let member = InSession::new(client, client.session_id(), Vec::new()).await;
-        match keep(
+        let member = SessionHold::new(client, client.session_id(), Vec::new()).await;
+        match run_while_held(
             client.session_timeout(),
             member,
-            self.hold.command(),
+            self.hold.child_command(),
             &mut signals,
             output,
             &entered,
         )
         .await?
         {
-            End::Whole(status) => leave(inside, path, status, &mut signals).await,
-            lost => lost.status(path),
+            HoldOutcome::Completed(status) => leave(guard, path, status, &mut signals).await,
+            lost => lost.into_exit_status(path),
         }
     }
 }
 
 /// Waits until the others have ended, too, unless the user has enough.
 async fn leave(
-    inside: Inside,
+    guard: DoubleBarrierGuard,
     path: &str,
     status: u8,
     signals: &mut Signals,
 ) -> Result<u8, Failure> {
     // Also one that came earlier, and that the command has heeded.
-    let has_enough = async {
-        match signals.asked_to_end() {
+    let interrupted = async {
+        match signals.shutdown_signal() {
             Some(signal) => signal,
-            None => signals.end().await,
+            None => signals.wait_for_shutdown().await,
         }
     };
-    let left = tokio::select! {
+    let result = tokio::select! {
         biased;
-        signal = has_enough => {
-            let status = BY_SIGNAL + u8::try_from(signal as i32).unwrap_or_default();
-            let text = format!("{path}: {signal} came before all others had ended; they do not wait for this member");
-            return Err(Failure::with_status(status, text));
+        signal = interrupted => {
+            let status = EXIT_SIGNAL_BASE + u8::try_from(signal as i32).unwrap_or_default();
+            let message = format!("{path}: {signal} came before all others had ended; they do not wait for this member");
+            return Err(Failure::with_status(status, message));
         }
-        left = inside.leave() => left,
+        result = guard.leave() => result,
     };
-    match left {
+    match result {
         Ok(()) => Ok(status),
         Err(error) => Err(match error.kind() {
-            ErrorKind::Lost(loss) => {
-                let text = format!(
-                    "{path}: the others did not wait for this member, because {loss}; run all of them again"
+            ErrorKind::Lost(reason) => {
+                let message = format!(
+                    "{path}: the others did not wait for this member, because {reason}; run all of them again"
                 );
-                Failure::with_status(LOST, text)
+                Failure::with_status(EXIT_LOST, message)
             }
             _ => error.into(),
         }),

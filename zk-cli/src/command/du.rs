@@ -3,9 +3,9 @@
 use clap::Args;
 
 use super::walk::Walk;
-use crate::failure::{FAILED, Failure};
+use crate::failure::{EXIT_FAILURE, Failure};
 use crate::output::Output;
-use crate::output::answer::Subtree;
+use crate::output::view::Subtree;
 use crate::session::Session;
 
 /// Show how many bytes and nodes are in each subtree, the largest first
@@ -26,38 +26,38 @@ pub(crate) struct Du {
 
 impl Du {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        let mut walk = Walk::of(session.client()?, &self.path).past_closed();
+        let mut walk = Walk::new(session.client()?, &self.path).skip_unreadable();
         // From the topmost node to the one that was reached last.
-        let mut open: Vec<Subtree> = Vec::new();
-        let mut shown = Vec::new();
+        let mut stack: Vec<Subtree> = Vec::new();
+        let mut subtrees = Vec::new();
         loop {
             let node = walk.next().await?;
             let depth = node.as_ref().map_or(0, |node| node.depth);
-            while open.len() > depth
-                && let Some(subtree) = open.pop()
+            while stack.len() > depth
+                && let Some(subtree) = stack.pop()
             {
-                if let Some(above) = open.last_mut() {
-                    above.bytes += subtree.bytes;
-                    above.nodes += subtree.nodes;
+                if let Some(parent) = stack.last_mut() {
+                    parent.bytes += subtree.bytes;
+                    parent.nodes += subtree.nodes;
                 }
-                if open.len() <= self.depth {
-                    shown.push(subtree);
+                if stack.len() <= self.depth {
+                    subtrees.push(subtree);
                 }
             }
             let Some(node) = node else {
                 break;
             };
-            open.push(Subtree {
-                bytes: node.bytes() as u64,
+            stack.push(Subtree {
+                bytes: node.data_len() as u64,
                 nodes: 1,
                 path: node.path,
             });
         }
-        shown.sort_by(|one, other| {
-            let order = (other.bytes, other.nodes).cmp(&(one.bytes, one.nodes));
-            order.then_with(|| one.path.cmp(&other.path))
+        subtrees.sort_by(|left, right| {
+            let order = (right.bytes, right.nodes).cmp(&(left.bytes, left.nodes));
+            order.then_with(|| left.path.cmp(&right.path))
         });
-        output.print_all(&shown).await?;
-        Ok(if walk.has_passed { FAILED } else { 0 })
+        output.print_all(&subtrees).await?;
+        Ok(if walk.has_skipped { EXIT_FAILURE } else { 0 })
     }
 }

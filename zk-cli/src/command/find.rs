@@ -7,10 +7,10 @@ use clap::Args;
 use regex::Regex;
 
 use super::walk::{Node, Walk};
-use crate::arguments::duration;
-use crate::failure::{FAILED, Failure};
+use crate::arguments::parse_duration;
+use crate::failure::{EXIT_FAILURE, Failure};
 use crate::output::Output;
-use crate::output::answer::Named;
+use crate::output::view::NodePath;
 use crate::session::Session;
 
 /// Find nodes by their names, owners, sizes and ages
@@ -27,7 +27,7 @@ pub(crate) struct Find {
     #[arg(default_value = "/")]
     path: String,
     /// Whose name is this, in which * is any text, ? any character, and [a-z] one of these
-    #[arg(long, value_name = "GLOB", value_parser = glob, allow_hyphen_values = true)]
+    #[arg(long, value_name = "GLOB", value_parser = parse_glob, allow_hyphen_values = true)]
     name: Option<Regex>,
     /// Which belong to a session
     #[arg(long, conflicts_with = "persistent")]
@@ -36,19 +36,19 @@ pub(crate) struct Find {
     #[arg(long)]
     persistent: bool,
     /// Which belong to this session, such as 0x100000000000001
-    #[arg(long, value_name = "SESSION", value_parser = session_id)]
+    #[arg(long, value_name = "SESSION", value_parser = parse_session_id)]
     owner: Option<i64>,
     /// Which have neither data nor children
     #[arg(long)]
     empty: bool,
     /// Which have more bytes of data, such as 500 or 100k
-    #[arg(long, value_name = "BYTES", value_parser = bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     larger: Option<usize>,
     /// Whose data was not written for so long, by the clock of this host
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older: Option<Duration>,
     /// Whose data was written since then
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     newer: Option<Duration>,
     /// Only so many levels below the node; 0 is the node itself
     #[arg(long, value_name = "LEVELS")]
@@ -57,18 +57,18 @@ pub(crate) struct Find {
 
 impl Find {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let now = since.unwrap_or_default();
-        let walk = Walk::of(session.client()?, &self.path).levels(self.depth);
-        let mut walk = walk.past_closed();
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let now = since_epoch.unwrap_or_default();
+        let walk = Walk::new(session.client()?, &self.path).max_depth(self.depth);
+        let mut walk = walk.skip_unreadable();
         loop {
-            let nodes = walk.batch().await?;
+            let nodes = walk.next_batch().await?;
             if nodes.is_empty() {
-                return Ok(if walk.has_passed { FAILED } else { 0 });
+                return Ok(if walk.has_skipped { EXIT_FAILURE } else { 0 });
             }
-            let found = nodes.iter().filter(|node| self.fits(node, now));
+            let found = nodes.iter().filter(|node| self.matches(node, now));
             let found: Vec<_> = found
-                .map(|node| Named {
+                .map(|node| NodePath {
                     path: &node.path,
                     stat: node.stat,
                 })
@@ -78,7 +78,7 @@ impl Find {
     }
 
     /// `now` is the time since the Unix epoch.
-    fn fits(&self, node: &Node, now: Duration) -> bool {
+    fn matches(&self, node: &Node, now: Duration) -> bool {
         let stat = &node.stat;
         let name = node.path.rsplit('/').next().unwrap_or_default();
         // The servers' clocks may be ahead.
@@ -90,22 +90,22 @@ impl Find {
                 .owner
                 .is_none_or(|owner| stat.ephemeral_owner.0 == owner)
             && (!self.empty || stat.data_length == 0 && stat.num_children == 0)
-            && self.larger.is_none_or(|bytes| node.bytes() > bytes)
+            && self.larger.is_none_or(|bytes| node.data_len() > bytes)
             && self.older.is_none_or(|older| age > older)
             && self.newer.is_none_or(|newer| age <= newer)
     }
 }
 
 /// The pattern of shells, as an expression for whole names.
-fn glob(pattern: &str) -> Result<Regex, String> {
+fn parse_glob(pattern: &str) -> Result<Regex, String> {
     let (mut expression, mut rest) = (String::from("(?s)^"), pattern.chars());
-    while let Some(letter) = rest.next() {
-        match letter {
+    while let Some(ch) = rest.next() {
+        match ch {
             '*' => expression += ".*",
             '?' => expression.push('.'),
-            '[' => expression += &class(&mut rest)?,
+            '[' => expression += &parse_char_class(&mut rest)?,
             '\\' => expression += &regex::escape(&rest.next().unwrap_or('\\').to_string()),
-            _ => expression += &regex::escape(&letter.to_string()),
+            _ => expression += &regex::escape(&ch.to_string()),
         }
     }
     expression.push('$');
@@ -113,7 +113,7 @@ fn glob(pattern: &str) -> Result<Regex, String> {
 }
 
 /// One letter out of several, as far as the bracket behind them.
-fn class(rest: &mut Chars<'_>) -> Result<String, String> {
+fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
     let mut class = String::from("[");
     if rest.as_str().starts_with(['!', '^']) {
         rest.next();
@@ -122,7 +122,7 @@ fn class(rest: &mut Chars<'_>) -> Result<String, String> {
     let unclosed = || "a [ has no ] behind it; write [[] for the letter".to_owned();
     let next = |rest: &mut Chars<'_>| match rest.next() {
         Some('\\') => rest.next(),
-        letter => letter,
+        ch => ch,
     };
     let mut is_first = true;
     // A bracket that closes nothing yet is one of the letters.
@@ -146,7 +146,7 @@ fn class(rest: &mut Chars<'_>) -> Result<String, String> {
 }
 
 /// As servers and `explain` write it.
-fn session_id(text: &str) -> Result<i64, String> {
+fn parse_session_id(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     match u64::from_str_radix(digits, 16) {
         Ok(id) => Ok(id.cast_signed()),
@@ -155,14 +155,14 @@ fn session_id(text: &str) -> Result<i64, String> {
 }
 
 /// Reads `500`, `100k` or `1M`.
-fn bytes(text: &str) -> Result<usize, String> {
-    let (number, each) = match text.strip_suffix(['k', 'K', 'M']) {
+fn parse_size(text: &str) -> Result<usize, String> {
+    let (number, multiplier) = match text.strip_suffix(['k', 'K', 'M']) {
         Some(number) if text.ends_with('M') => (number, 1 << 20),
         Some(number) => (number, 1 << 10),
         None => (text, 1),
     };
     let number = number.parse::<usize>().ok();
-    let bytes = number.and_then(|number| number.checked_mul(each));
+    let bytes = number.and_then(|number| number.checked_mul(multiplier));
     bytes.ok_or_else(|| "a size is written 500, 100k or 1M".to_owned())
 }
 
@@ -171,8 +171,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_the_patterns_of_shells() {
-        for (pattern, fitting, other) in [
+    fn glob_matches_like_shell() {
+        for (pattern, matching, non_matching) in [
             ("*", "", "\0"),
             ("web-*", "web-1", "a-web-1"),
             ("?.b", "ü.b", "axb"),
@@ -187,24 +187,27 @@ mod tests {
             ("a+(b)", "a+(b)", "aab"),
             ("\\*", "*", "x"),
         ] {
-            let glob = glob(pattern).unwrap();
-            assert!(glob.is_match(fitting), "{pattern} {glob}");
-            assert!(other == "\0" || !glob.is_match(other), "{pattern} {glob}");
+            let glob = parse_glob(pattern).unwrap();
+            assert!(glob.is_match(matching), "{pattern} {glob}");
+            assert!(
+                non_matching == "\0" || !glob.is_match(non_matching),
+                "{pattern} {glob}"
+            );
         }
-        assert!(glob("[a").is_err());
-        assert!(glob("[z-a]").is_err());
+        assert!(parse_glob("[a").is_err());
+        assert!(parse_glob("[z-a]").is_err());
     }
 
     #[test]
-    fn sizes_and_sessions_are_read_as_they_are_written() {
-        assert_eq!(bytes("500"), Ok(500));
-        assert_eq!(bytes("100k"), Ok(102_400));
-        assert_eq!(bytes("1M"), Ok(1_048_576));
-        for wrong in ["", "k", "1.5k", "-1", "99999999999999999999M"] {
-            assert!(bytes(wrong).is_err(), "{wrong}");
+    fn sizes_and_session_ids_are_parsed() {
+        assert_eq!(parse_size("500"), Ok(500));
+        assert_eq!(parse_size("100k"), Ok(102_400));
+        assert_eq!(parse_size("1M"), Ok(1_048_576));
+        for invalid in ["", "k", "1.5k", "-1", "99999999999999999999M"] {
+            assert!(parse_size(invalid).is_err(), "{invalid}");
         }
-        assert_eq!(session_id("0x1000a"), Ok(0x1000a));
-        assert_eq!(session_id("ffffffffffffffff"), Ok(-1));
-        assert!(session_id("x").is_err());
+        assert_eq!(parse_session_id("0x1000a"), Ok(0x1000a));
+        assert_eq!(parse_session_id("ffffffffffffffff"), Ok(-1));
+        assert!(parse_session_id("x").is_err());
     }
 }

@@ -7,7 +7,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use super::walk::{Node, Walk};
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::answer::Match;
+use crate::output::view::Match;
 use crate::session::Session;
 
 /// Search the data of a node and of all nodes below it
@@ -47,41 +47,41 @@ pub(crate) struct Grep {
 }
 
 /// Nothing matches.
-const NOTHING: u8 = 1;
+const EXIT_NO_MATCH: u8 = 1;
 /// Something could not be read.
-const TROUBLE: u8 = 2;
+const EXIT_TROUBLE: u8 = 2;
 
 impl Grep {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        let done = self.search(session, output).await;
-        done.map_err(Failure::trouble)
+        let result = self.search(session, output).await;
+        result.map_err(Failure::with_trouble_status)
     }
 
     async fn search(&self, session: &Session, output: &Output) -> Result<u8, Failure> {
-        let pattern = self.expression()?;
+        let pattern = self.build_regex()?;
         let client = session.client()?;
-        let mut walk = Walk::of(client, &self.path).past_closed();
+        let mut walk = Walk::new(client, &self.path).skip_unreadable();
         let mut has_match = false;
         loop {
-            let mut nodes = walk.batch().await?;
+            let mut nodes = walk.next_batch().await?;
             if nodes.is_empty() {
-                return Ok(match (walk.has_passed, has_match) {
-                    (true, _) => TROUBLE,
+                return Ok(match (walk.has_skipped, has_match) {
+                    (true, _) => EXIT_TROUBLE,
                     (false, true) => 0,
-                    (false, false) => NOTHING,
+                    (false, false) => EXIT_NO_MATCH,
                 });
             }
-            nodes.retain(|node| node.bytes() > 0);
+            nodes.retain(|node| node.data_len() > 0);
             let reads = nodes.iter().map(|node| client.get_data(&node.path).send());
-            let mut read = Vec::new();
+            let mut contents = Vec::new();
             for (node, data) in nodes.iter().zip(join_all(reads).await) {
                 match data {
-                    Ok(data) => read.push((node, data.data)),
+                    Ok(data) => contents.push((node, data.data)),
                     Err(error) if error.is_no_node() => {}
                     Err(error) => return Err(error.into()),
                 }
             }
-            let found = read
+            let found = contents
                 .iter()
                 .flat_map(|(node, data)| self.matches(&pattern, node, data));
             let found: Vec<_> = found.collect();
@@ -93,24 +93,24 @@ impl Grep {
         }
     }
 
-    fn expression(&self) -> Result<Regex, Failure> {
+    fn build_regex(&self) -> Result<Regex, Failure> {
         let pattern = match self.fixed_strings {
             true => regex::escape(&self.pattern),
             false => self.pattern.clone(),
         };
-        let expression = RegexBuilder::new(&pattern)
+        let built = RegexBuilder::new(&pattern)
             .case_insensitive(self.ignore_case)
             .build();
-        expression.map_err(|error| {
+        built.map_err(|error| {
             // The lines before show where in the pattern it is.
             let error = error.to_string();
-            let why = error.lines().last().unwrap_or_default();
-            let why = why.trim_start_matches("error: ");
+            let reason = error.lines().last().unwrap_or_default();
+            let reason = reason.trim_start_matches("error: ");
             let pattern = &self.pattern;
-            let text = format!(
-                "{pattern:?} is no regular expression: {why}; -F searches for the text as it is"
+            let message = format!(
+                "{pattern:?} is no regular expression: {reason}; -F searches for the text as it is"
             );
-            Failure::usage(text)
+            Failure::usage(message)
         })
     }
 
@@ -125,16 +125,16 @@ impl Grep {
             .filter(|(_, line)| pattern.is_match(line) != self.invert_match);
         let is_text = self.text || std::str::from_utf8(data).is_ok() && !data.contains(&0);
         if self.files_with_matches || !is_text {
-            let one = lines.next().map(|_| match self.files_with_matches {
+            let first_match = lines.next().map(|_| match self.files_with_matches {
                 true => Match::Node { path },
                 false => Match::Binary { path },
             });
-            return one.into_iter().collect();
+            return first_match.into_iter().collect();
         }
-        let found = lines.map(|(before, line)| Match::Line {
+        let found = lines.map(|(index, line)| Match::Line {
             path,
-            number: before + 1,
-            is_numbered: self.line_number,
+            number: index + 1,
+            show_number: self.line_number,
             line,
             pattern: Some(pattern).filter(|_| !self.invert_match),
         });

@@ -6,9 +6,9 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use zk_recipes::{GroupMember, Member};
 
-use super::presence::{PresenceArguments, show};
+use super::persistent_node::{NodeArguments, supervise_node};
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Join a group of live processes, or list its members
@@ -35,7 +35,7 @@ enum Action {
 
 impl Group {
     /// What it holds something for, if it does.
-    pub(super) fn command(&self) -> Option<&[OsString]> {
+    pub(super) fn child_command(&self) -> Option<&[OsString]> {
         match &self.action {
             Action::Join(join) => Some(&join.presence.command),
             _ => None,
@@ -64,7 +64,7 @@ struct Join {
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
     #[command(flatten)]
-    presence: PresenceArguments,
+    presence: NodeArguments,
 }
 
 impl Join {
@@ -76,7 +76,7 @@ impl Join {
         let member = GroupMember::join(client, path, &self.id, self.presence.data(client))?;
         let node = format!("{}/{}", path.trim_end_matches('/'), self.id);
         let changes = member.state_changes();
-        show(&node, changes, &self.presence.command, &mut signals, output).await
+        supervise_node(&node, changes, &self.presence.command, &mut signals, output).await
     }
 }
 
@@ -101,28 +101,28 @@ impl Members {
         // Also before it watches: that would wait for a server for ever.
         let members = group.members().await?;
         if !self.watch {
-            return Ok(output.print(&answer::Members(&members))?);
+            return Ok(output.print(&view::Members(&members))?);
         }
         let mut changes = group.changes();
         let mut is_first = true;
         while let Some(change) = changes.next().await {
             let change = change?;
-            let mut tell = |event, members: &[Member]| {
+            let mut print_events = |event, members: &[Member]| {
                 let mut members = members.iter();
                 members.try_for_each(|member| {
-                    output.print(&answer::Joined {
+                    output.print(&view::MemberEvent {
                         event,
                         path,
                         member,
                     })
                 })
             };
-            tell("left", &change.left)?;
-            tell("joined", &change.joined)?;
-            tell("changed", &change.changed)?;
+            print_events("left", &change.left)?;
+            print_events("joined", &change.joined)?;
+            print_events("changed", &change.changed)?;
             if std::mem::take(&mut is_first) {
                 let (event, zxid) = ("watching", None);
-                output.print(&answer::Event { event, path, zxid })?;
+                output.print(&view::Event { event, path, zxid })?;
             }
         }
         Ok(())

@@ -4,7 +4,7 @@ use clap::Args;
 use zk_recipes::{LeaderObserver, Participant};
 
 use crate::failure::Failure;
-use crate::output::{Answer, Output, answer};
+use crate::output::{Output, View, view};
 use crate::session::Session;
 
 /// Print who leads, or choose who leads next, without taking part
@@ -30,37 +30,37 @@ impl Leader {
         let observer = LeaderObserver::new(session.client()?, path)?;
         if let Some(id) = &self.next {
             // The library names its method.
-            let appointed = observer.appoint_next(id).await;
-            return appointed.map(drop).map_err(|error| {
-                let remedy = format!("explain {path} lists who waits");
-                Failure::from(error).instead("see participants()", &remedy)
+            let result = observer.set_successor(id).await;
+            return result.map(drop).map_err(|error| {
+                let hint = format!("explain {path} lists who waits");
+                Failure::from(error).replace_in_message("see participants()", &hint)
             });
         }
         // Also before it watches: that would wait for a server for ever.
         let leader = observer.leader().await?;
         if !self.watch {
             let Some(leader) = leader else {
-                let text = "nobody leads; with --watch this waits for a leader";
-                return Err(Failure::new(format!("{path}: {text}")));
+                let message = "nobody leads; with --watch this waits for a leader";
+                return Err(Failure::new(format!("{path}: {message}")));
             };
-            return Ok(output.print(&*told(path, Some(&leader)))?);
+            return Ok(output.print(&*leader_view(path, Some(&leader)))?);
         }
         let mut leaders = observer.changes();
         while let Some(leader) = leaders.next().await {
-            output.print(&*told(path, leader?.as_ref()))?;
+            output.print(&*leader_view(path, leader?.as_ref()))?;
         }
         Ok(())
     }
 }
 
-fn told<'a>(path: &'a str, leader: Option<&'a Participant>) -> Box<dyn Answer + 'a> {
+fn leader_view<'a>(path: &'a str, leader: Option<&'a Participant>) -> Box<dyn View + 'a> {
     match leader {
-        Some(leader) => Box::new(answer::Leader {
+        Some(leader) => Box::new(view::Leader {
             path,
             id: &leader.data,
             token: leader.fencing_token,
         }),
-        None => Box::new(answer::Event {
+        None => Box::new(view::Event {
             event: "no-leader",
             path,
             zxid: None,

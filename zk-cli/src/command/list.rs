@@ -5,11 +5,11 @@ use zk_client::Client;
 
 use super::walk::{Node, Walk};
 use super::watch;
-use crate::failure::{FAILED, Failure};
+use crate::failure::{EXIT_FAILURE, Failure};
 use crate::output::Output;
-use crate::output::answer::{self, Tree};
+use crate::output::view::{self, Tree};
 use crate::session::Session;
-use crate::watches::{Kind, follow, follow_at};
+use crate::watches::{WatchKind, report_event, report_watch};
 
 /// List the children of a node, or all nodes below it
 #[derive(Debug, Args)]
@@ -34,26 +34,26 @@ impl Ls {
         let (client, path) = (session.client()?, &self.path);
         if self.recursive {
             let watch = match self.watch {
-                true => Some(watch::set(client, path, true).await?),
+                true => Some(watch::add_persistent_watch(client, path, true).await?),
                 false => None,
             };
             let mut paths = Vec::new();
-            let (tree, is_whole) = read(client, path).await?;
-            collect(&tree, "", &mut paths);
+            let (tree, walk_result) = read_tree(client, path).await?;
+            collect_paths(&tree, "", &mut paths);
             let stat = match self.stat {
                 true => client.exists(path).await?,
                 false => None,
             };
-            output.print(&answer::Paths {
+            output.print(&view::Paths {
                 path,
                 paths: &paths,
                 stat,
             })?;
             let Some(mut watch) = watch else {
-                return is_whole;
+                return walk_result;
             };
             let event = async move { watch.next().await.expect("the last event is an end") };
-            return follow_at(path.clone(), event, Kind::Children, session, output).await;
+            return report_event(path.clone(), event, WatchKind::Children, session, output).await;
         }
         let get = client.get_children(path);
         let (mut children, watch) = match self.watch {
@@ -64,55 +64,55 @@ impl Ls {
             false => (get.await?, None),
         };
         children.names.sort_unstable();
-        output.print(&answer::Children {
+        output.print(&view::Children {
             path,
             names: &children.names,
             stat: self.stat.then_some(children.stat),
         })?;
-        follow(watch, Kind::Children, session, output).await
+        report_watch(watch, WatchKind::Children, session, output).await
     }
 }
 
 /// Show a node and all nodes below it as a tree
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk tree /app")]
-pub(crate) struct TreeOf {
+pub(crate) struct TreeCommand {
     /// The node
     #[arg(default_value = "/")]
     path: String,
 }
 
-impl TreeOf {
+impl TreeCommand {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let (tree, is_whole) = read(session.client()?, &self.path).await?;
+        let (tree, walk_result) = read_tree(session.client()?, &self.path).await?;
         output.print(&tree)?;
-        is_whole
+        walk_result
     }
 }
 
 /// Reads everything below a node, and says whether that was all. Nodes that vanish meanwhile are left out, and so are those that may not be read: each is
 /// told on standard error.
-async fn read(client: &Client, top: &str) -> Result<(Tree, Result<(), Failure>), Failure> {
-    let mut walk = Walk::of(client, top).past_closed();
+async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Failure>), Failure> {
+    let mut walk = Walk::new(client, root).skip_unreadable();
     // From the topmost node to the one that was reached last.
-    let mut open: Vec<Tree> = Vec::new();
+    let mut stack: Vec<Tree> = Vec::new();
     loop {
         let node = walk.next().await?;
         let depth = node.as_ref().map_or(1, |node| node.depth);
-        while open.len() > depth
-            && let Some(tree) = open.pop()
-            && let Some(above) = open.last_mut()
+        while stack.len() > depth
+            && let Some(tree) = stack.pop()
+            && let Some(parent) = stack.last_mut()
         {
-            above.children.push(tree);
+            parent.children.push(tree);
         }
         let Some(Node { path, .. }) = node else {
-            let is_whole = match walk.has_passed {
-                true => Err(Failure::silent(FAILED)),
+            let walk_result = match walk.has_skipped {
+                true => Err(Failure::silent(EXIT_FAILURE)),
                 false => Ok(()),
             };
-            return match open.is_empty() {
-                true => Err(Failure::silent(FAILED)),
-                false => Ok((open.remove(0), is_whole)),
+            return match stack.is_empty() {
+                true => Err(Failure::silent(EXIT_FAILURE)),
+                false => Ok((stack.remove(0), walk_result)),
             };
         };
         let name = match path.rsplit_once('/') {
@@ -120,16 +120,16 @@ async fn read(client: &Client, top: &str) -> Result<(Tree, Result<(), Failure>),
             _ => path,
         };
         let children = Vec::new();
-        open.push(Tree { name, children });
+        stack.push(Tree { name, children });
     }
 }
 
 /// The paths of a tree, each node before its children.
-fn collect(tree: &Tree, above: &str, paths: &mut Vec<String>) {
-    let path = format!("{above}{}", tree.name);
-    let below = format!("{}/", path.trim_end_matches('/'));
+fn collect_paths(tree: &Tree, prefix: &str, paths: &mut Vec<String>) {
+    let path = format!("{prefix}{}", tree.name);
+    let child_prefix = format!("{}/", path.trim_end_matches('/'));
     paths.push(path);
     for child in &tree.children {
-        collect(child, &below, paths);
+        collect_paths(child, &child_prefix, paths);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A command's `run` does the work in a session and prints answers. It knows neither the command line nor the form of answers.
 
-mod access;
+mod acl;
 mod barrier;
 mod cache;
 mod count;
@@ -11,26 +11,26 @@ mod discover;
 mod double_barrier;
 mod du;
 mod edit;
+mod election;
 mod find;
+mod four_letter_word;
 mod grep;
 mod group;
-mod holding;
-mod lead;
+mod info;
 mod leader;
 mod list;
+mod lock;
 mod node;
-mod others;
-mod overview;
-mod presence;
-mod queue;
+mod participants;
+mod persistent_node;
 mod quota;
 mod reconfig;
 mod setup;
+mod target_ensemble;
 mod top;
 mod transfer;
 mod walk;
 pub(crate) mod watch;
-mod word;
 mod work_queue;
 
 use clap::Subcommand;
@@ -44,28 +44,28 @@ use crate::shell::Shell;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Ls(list::Ls),
-    Tree(list::TreeOf),
+    Tree(list::TreeCommand),
     Get(node::Get),
     Set(node::Set),
     Create(node::Create),
     Delete(node::Delete),
     Deleteall(node::DeleteAll),
-    Stat(node::StatOf),
+    Stat(node::StatCommand),
     Sync(node::Sync),
     #[command(name = "getAcl", alias = "getacl")]
-    GetAcl(access::GetAcl),
+    GetAcl(acl::GetAcl),
     #[command(name = "setAcl", alias = "setacl")]
-    SetAcl(access::SetAcl),
+    SetAcl(acl::SetAcl),
     #[command(name = "whoami")]
-    WhoAmI(access::WhoAmI),
+    WhoAmI(acl::WhoAmI),
     #[command(name = "getAllChildrenNumber", alias = "getallchildrennumber")]
-    GetAllChildrenNumber(overview::GetAllChildrenNumber),
+    GetAllChildrenNumber(info::GetAllChildrenNumber),
     #[command(name = "getEphemerals", alias = "getephemerals")]
-    GetEphemerals(overview::GetEphemerals),
-    Config(overview::Config),
+    GetEphemerals(info::GetEphemerals),
+    Config(info::Config),
     Reconfig(reconfig::Reconfig),
     #[command(name = "addauth", alias = "addAuth")]
-    AddAuth(access::AddAuth),
+    AddAuth(acl::AddAuth),
     #[command(name = "addWatch", alias = "addwatch")]
     AddWatch(watch::AddWatch),
     #[command(name = "removewatches", alias = "removeWatches")]
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     ListQuota(quota::ListQuota),
     #[command(name = "delquota", alias = "delQuota")]
     DelQuota(quota::DelQuota),
-    Version(overview::Version),
+    Version(info::Version),
     Shell(Shell),
     Completion(setup::Completion),
     #[command(name = "man")]
@@ -92,73 +92,75 @@ pub(crate) enum Command {
     Du(du::Du),
     Diff(diff::Diff),
     Edit(edit::Edit),
-    Word(word::Word),
+    Word(four_letter_word::FourLetterWord),
     Top(top::Top),
-    Lock(holding::Lock),
-    Semaphore(holding::Semaphore),
-    SemaphoreMutex(holding::SemaphoreMutex),
+    Lock(lock::Lock),
+    Semaphore(lock::Semaphore),
+    SemaphoreMutex(lock::SemaphoreMutex),
     #[command(name = "multilock")]
-    MultiLock(holding::MultiLock),
-    Latch(lead::Latch),
-    Elect(lead::Elect),
+    MultiLock(lock::MultiLock),
+    Latch(election::Latch),
+    Elect(election::Elect),
     Leader(leader::Leader),
     Group(group::Group),
-    PersistentNode(presence::PersistentNodeAt),
+    PersistentNode(persistent_node::PersistentNodeCommand),
     Discover(discover::Discover),
     Barrier(barrier::Barrier),
     DoubleBarrier(double_barrier::DoubleBarrier),
     Queue(work_queue::Queue),
     Count(count::Count),
     AtomicLong(count::AtomicLong),
-    Participants(queue::Participants),
-    Explain(queue::Explain),
+    Participants(participants::Participants),
+    Explain(participants::Explain),
 }
 
 /// What a command needs of the terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Needs {
+pub(crate) enum TerminalUse {
     /// Somewhere to write.
-    Output,
+    OutputOnly,
     /// Signals and the terminal for itself, because it waits for others, or another command runs under it.
     Signals,
     /// Standard input, too.
-    Input,
+    Stdin,
 }
 
 impl Command {
-    pub(crate) fn needs(&self) -> Needs {
-        let held_for = match self {
-            Self::Lock(lock) => Some(lock.command()),
-            Self::Semaphore(semaphore) => Some(semaphore.command()),
-            Self::SemaphoreMutex(lock) => Some(lock.command()),
-            Self::MultiLock(locks) => Some(locks.command()),
-            Self::Latch(latch) => Some(latch.command()),
-            Self::Elect(elect) => Some(elect.command()),
-            Self::DoubleBarrier(barrier) => Some(barrier.command()),
-            Self::PersistentNode(node) => Some(node.command()),
-            Self::Group(group) => group.command(),
-            Self::Discover(discover) => discover.command(),
+    pub(crate) fn terminal_use(&self) -> TerminalUse {
+        let child_command = match self {
+            Self::Lock(lock) => Some(lock.child_command()),
+            Self::Semaphore(semaphore) => Some(semaphore.child_command()),
+            Self::SemaphoreMutex(lock) => Some(lock.child_command()),
+            Self::MultiLock(locks) => Some(locks.child_command()),
+            Self::Latch(latch) => Some(latch.child_command()),
+            Self::Elect(elect) => Some(elect.child_command()),
+            Self::DoubleBarrier(barrier) => Some(barrier.child_command()),
+            Self::PersistentNode(node) => Some(node.child_command()),
+            Self::Group(group) => group.child_command(),
+            Self::Discover(discover) => discover.child_command(),
             // Without a command the node is held by the session, in a shell.
-            Self::Create(create) => Some(create.command()).filter(|command| !command.is_empty()),
+            Self::Create(create) => {
+                Some(create.child_command()).filter(|command| !command.is_empty())
+            }
             _ => None,
         };
-        let reads_input = match self {
-            Self::Create(create) => create.reads_input(),
-            Self::Set(set) => set.reads_input(),
-            Self::Import(import) => import.reads_input(),
-            Self::Queue(queue) => queue.reads_input(),
-            _ => held_for.is_some_and(<[_]>::is_empty),
+        let reads_stdin = match self {
+            Self::Create(create) => create.reads_stdin(),
+            Self::Set(set) => set.reads_stdin(),
+            Self::Import(import) => import.reads_stdin(),
+            Self::Queue(queue) => queue.reads_stdin(),
+            _ => child_command.is_some_and(<[_]>::is_empty),
         };
-        let is_busy = match self {
-            Self::Queue(queue) => queue.takes(),
+        let handles_signals = match self {
+            Self::Queue(queue) => queue.is_take(),
             Self::Export(export) => export.writes_file(),
             Self::Edit(_) | Self::Shell(_) | Self::Top(_) => true,
             _ => false,
         };
-        match reads_input {
-            true => Needs::Input,
-            false if is_busy || held_for.is_some() => Needs::Signals,
-            false => Needs::Output,
+        match reads_stdin {
+            true => TerminalUse::Stdin,
+            false if handles_signals || child_command.is_some() => TerminalUse::Signals,
+            false => TerminalUse::OutputOnly,
         }
     }
 

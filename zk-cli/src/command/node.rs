@@ -12,14 +12,14 @@ use bytes::Bytes;
 use clap::Args;
 use zk_client::CreateMode;
 
-use crate::arguments::duration;
+use crate::arguments::parse_duration;
 use crate::failure::Failure;
-use crate::hold::{InSession, Signals, keep};
-use crate::input::STANDARD;
-use crate::output::{Output, answer};
-use crate::permissions::read_list;
+use crate::hold::{SessionHold, Signals, run_while_held};
+use crate::input::STDIO_PATH;
+use crate::output::{Output, view};
+use crate::permissions::parse_acl;
 use crate::session::Session;
-use crate::watches::{Kind, follow};
+use crate::watches::{WatchKind, report_watch};
 
 /// Print a node's data, byte for byte
 ///
@@ -54,23 +54,23 @@ impl Get {
             true => get.watch().await.map(|(node, watch)| (node, Some(watch)))?,
             false => (get.await?, None),
         };
-        output.print(&answer::Data {
+        output.print(&view::Data {
             path: &self.path,
             data: &node.data,
-            form: match (self.base64, self.hex) {
-                (true, _) => answer::Form::Base64,
-                (_, true) => answer::Form::Dump,
-                _ => answer::Form::Raw,
+            encoding: match (self.base64, self.hex) {
+                (true, _) => view::Encoding::Base64,
+                (_, true) => view::Encoding::HexDump,
+                _ => view::Encoding::Raw,
             },
             stat: self.stat.then_some(node.stat),
         })?;
-        follow(watch, Kind::Data, session, output).await
+        report_watch(watch, WatchKind::Data, session, output).await
     }
 }
 
 /// What a node is to hold.
 #[derive(Debug, Args)]
-struct Data {
+struct DataArguments {
     /// The data
     #[arg(allow_negative_numbers = true)]
     data: Option<OsString>,
@@ -79,9 +79,9 @@ struct Data {
     file: Option<PathBuf>,
 }
 
-impl Data {
-    fn is_input(&self) -> bool {
-        self.file.as_deref() == Some(Path::new(STANDARD))
+impl DataArguments {
+    fn reads_stdin(&self) -> bool {
+        self.file.as_deref() == Some(Path::new(STDIO_PATH))
     }
 
     /// Blocks until the file is read: nothing else is to be done meanwhile.
@@ -89,13 +89,13 @@ impl Data {
         let Some(file) = self.file else {
             return Ok(self.data.map(|data| data.into_vec().into()));
         };
-        let read = if file == Path::new(STANDARD) {
+        let result = if file == Path::new(STDIO_PATH) {
             let mut data = Vec::new();
             io::stdin().lock().read_to_end(&mut data).map(|_| data)
         } else {
             std::fs::read(&file)
         };
-        let data = read.map_err(|error| {
+        let data = result.map_err(|error| {
             let file = file.display();
             Failure::new(format!("{file} cannot be read: {error}; name another file"))
         })?;
@@ -110,7 +110,7 @@ pub(crate) struct Set {
     /// The node
     path: String,
     #[command(flatten)]
-    data: Data,
+    data: DataArguments,
     /// Only if this is the data's version
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
@@ -123,8 +123,8 @@ pub(crate) struct Set {
 }
 
 impl Set {
-    pub(super) fn reads_input(&self) -> bool {
-        self.data.is_input()
+    pub(super) fn reads_stdin(&self) -> bool {
+        self.data.reads_stdin()
     }
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
@@ -134,29 +134,29 @@ impl Set {
             ));
         };
         let data = match self.base64 {
-            true => decoded(&data)?,
+            true => decode_base64(&data)?,
             false => data,
         };
         let mut set = session.client()?.set_data(&self.path, data);
         if let Some(version) = self.version {
             set = set.version(version);
         }
-        Ok(output.print(&answer::Written {
+        Ok(output.print(&view::Written {
             path: &self.path,
             stat: set.await?,
-            is_asked: self.stat,
+            show_stat: self.stat,
         })?)
     }
 }
 
 /// Bytes of text that stands for others. Line ends do not count: tools write them.
-fn decoded(text: &[u8]) -> Result<Bytes, Failure> {
-    let letters = text.iter().filter(|byte| !byte.is_ascii_whitespace());
-    let decoded = BASE64.decode(letters.copied().collect::<Vec<_>>());
-    decoded.map(Bytes::from).map_err(|why| {
-        let text =
-            format!("the data are not in base64: {why}; without -b they are taken as they are");
-        Failure::usage(text)
+fn decode_base64(text: &[u8]) -> Result<Bytes, Failure> {
+    let encoded = text.iter().filter(|byte| !byte.is_ascii_whitespace());
+    let decoded = BASE64.decode(encoded.copied().collect::<Vec<_>>());
+    decoded.map(Bytes::from).map_err(|error| {
+        let message =
+            format!("the data are not in base64: {error}; without -b they are taken as they are");
+        Failure::usage(message)
     })
 }
 
@@ -174,7 +174,7 @@ pub(crate) struct Create {
     /// The node
     path: String,
     #[command(flatten)]
-    data: Data,
+    data: DataArguments,
     /// Who may do what with it, as setAcl takes it [default: everybody everything]
     #[arg(value_name = "ACL")]
     acl: Option<String>,
@@ -194,7 +194,7 @@ pub(crate) struct Create {
     #[arg(short)]
     container: bool,
     /// Let the server delete the node when its data was not set for so many milliseconds and it has no children
-    #[arg(short, value_name = "MS", value_parser = ttl, conflicts_with_all = ["ephemeral", "container"])]
+    #[arg(short, value_name = "MS", value_parser = parse_ttl, conflicts_with_all = ["ephemeral", "container"])]
     ttl: Option<Duration>,
     /// The command that the ephemeral node belongs to
     #[arg(last = true, value_name = "CMD", requires = "ephemeral")]
@@ -202,22 +202,22 @@ pub(crate) struct Create {
 }
 
 /// Milliseconds, as `zkCli.sh` takes them, or a time with a unit.
-fn ttl(text: &str) -> Result<Duration, String> {
+fn parse_ttl(text: &str) -> Result<Duration, String> {
     match text.parse() {
         Ok(ms) => Ok(Duration::from_millis(ms)),
-        Err(_) => duration(text)
+        Err(_) => parse_duration(text)
             .map_err(|_| "a time to live is written 5000 (milliseconds), 5s or 2h".to_owned()),
     }
 }
 
 impl Create {
     /// What the node is held for.
-    pub(super) fn command(&self) -> &[OsString] {
+    pub(super) fn child_command(&self) -> &[OsString] {
         &self.command
     }
 
-    pub(super) fn reads_input(&self) -> bool {
-        self.data.is_input()
+    pub(super) fn reads_stdin(&self) -> bool {
+        self.data.reads_stdin()
     }
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
@@ -237,9 +237,11 @@ impl Create {
             create = create.ttl(ttl);
         }
         if let Some(acl) = self.acl.or(self.acl_of_file) {
-            let acl = read_list(&acl).map_err(|why| {
-                let text = "data with spaces need quotation marks";
-                Failure::usage(format!("{why}; {text}, and an access list can follow them"))
+            let acl = parse_acl(&acl).map_err(|reason| {
+                let hint = "data with spaces need quotation marks";
+                Failure::usage(format!(
+                    "{reason}; {hint}, and an access list can follow them"
+                ))
             })?;
             create = create.acl(acl);
         }
@@ -248,29 +250,29 @@ impl Create {
         }
         let created = create.await?;
         let path = created.path.as_str();
-        let answer = answer::Named {
+        let view = view::NodePath {
             path,
             stat: created.stat,
         };
-        let outlives_the_command = !self.ephemeral || session.watches().is_some();
-        if outlives_the_command && self.command.is_empty() {
-            output.print(&answer)?;
+        let outlives_command = !self.ephemeral || session.watches().is_some();
+        if outlives_command && self.command.is_empty() {
+            output.print(&view)?;
             return Ok(0);
         }
         let token = created.stat.czxid.0.cast_unsigned();
         let tokens = vec![(path.to_owned(), token)];
-        let node = InSession::new(client, created.stat.ephemeral_owner, tokens).await;
-        let mut signals = Signals::handle(&self.command)?;
-        let end = keep(
+        let node = SessionHold::new(client, created.stat.ephemeral_owner, tokens).await;
+        let mut signals = Signals::install(&self.command)?;
+        let outcome = run_while_held(
             client.session_timeout(),
             node,
             &self.command,
             &mut signals,
             output,
-            &answer,
+            &view,
         )
         .await?;
-        end.status(path)
+        outcome.into_exit_status(path)
     }
 }
 
@@ -319,7 +321,7 @@ impl DeleteAll {
 /// Show a node's metadata
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk stat /app/config")]
-pub(crate) struct StatOf {
+pub(crate) struct StatCommand {
     /// The node
     path: String,
     /// Then tell when the data or the node changes
@@ -327,7 +329,7 @@ pub(crate) struct StatOf {
     watch: bool,
 }
 
-impl StatOf {
+impl StatCommand {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let path = self.path.as_str();
         let exists = session.client()?.exists(path);
@@ -341,12 +343,12 @@ impl StatOf {
         let Some(stat) = stat else {
             if session.watches().is_some() {
                 // A shell tells when there is one.
-                follow(watch, Kind::Data, session, output).await?;
+                report_watch(watch, WatchKind::Data, session, output).await?;
             }
             return Err(Failure::no_node(path));
         };
-        output.print(&answer::StatOf { path, stat })?;
-        follow(watch, Kind::Data, session, output).await
+        output.print(&view::NodeStat { path, stat })?;
+        report_watch(watch, WatchKind::Data, session, output).await
     }
 }
 

@@ -5,16 +5,16 @@
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgGroup, Args};
 use zk_client::{Client, ErrorCode};
-use zk_proto::quota::{LIMITS, QUOTA_ROOT, STATS, Track, node_of};
+use zk_proto::quota::{LIMITS_NODE, QUOTA_ROOT, STATS_NODE, StatsTrack, quota_node_path};
 
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// The nodes of the servers themselves.
-const OWN: &str = "/zookeeper";
+const SYSTEM_PATH: &str = "/zookeeper";
 /// How often a quota is written again that somebody else changes at the same time.
-const ATTEMPTS: usize = 10;
+const MAX_UPDATE_ATTEMPTS: usize = 10;
 
 /// Limit how many nodes, or how many bytes of data, there may be at and below a node
 ///
@@ -23,58 +23,61 @@ const ATTEMPTS: usize = 10;
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    group = one_limit().required(true),
+    group = limit_group().required(true),
     after_help = "Example: zk setquota -n 1000 /app"
 )]
 pub(crate) struct SetQuota {
     /// So many nodes, this one included
-    #[arg(short = 'n', allow_negative_numbers = true, value_parser = limit())]
+    #[arg(short = 'n', allow_negative_numbers = true, value_parser = limit_parser())]
     nodes: Option<i64>,
     /// So many bytes
-    #[arg(short = 'b', allow_negative_numbers = true, value_parser = limit())]
+    #[arg(short = 'b', allow_negative_numbers = true, value_parser = limit_parser())]
     bytes: Option<i64>,
     /// So many nodes, enforced
-    #[arg(short = 'N', value_name = "NODES", allow_negative_numbers = true, value_parser = limit())]
+    #[arg(short = 'N', value_name = "NODES", allow_negative_numbers = true, value_parser = limit_parser())]
     hard_nodes: Option<i64>,
     /// So many bytes, enforced
-    #[arg(short = 'B', value_name = "BYTES", allow_negative_numbers = true, value_parser = limit())]
+    #[arg(short = 'B', value_name = "BYTES", allow_negative_numbers = true, value_parser = limit_parser())]
     hard_bytes: Option<i64>,
     /// The node
     path: String,
 }
 
 /// Of which no more than one is meant.
-fn one_limit() -> ArgGroup {
+fn limit_group() -> ArgGroup {
     ArgGroup::new("limit").args(["nodes", "bytes", "hard_nodes", "hard_bytes"])
 }
 
-fn limit() -> RangedI64ValueParser {
+fn limit_parser() -> RangedI64ValueParser {
     clap::value_parser!(i64).range(1..)
 }
 
 impl SetQuota {
     pub(super) async fn run(self, session: &Session) -> Result<(), Failure> {
-        let subject = Subject::new(session, &self.path)?;
-        let client = subject.client;
+        let target = QuotaTarget::new(session, &self.path)?;
+        let client = target.client;
         if session.client()?.exists(&self.path).await?.is_none() {
             return Err(Failure::no_node(&self.path));
         }
-        if let Some(other) = subject.other_quota().await? {
-            let text = format!(
+        if let Some(other) = target.find_conflicting_quota().await? {
+            let message = format!(
                 "{}: {other} has a quota, and no node can count for two; delquota removes it",
                 self.path
             );
-            return Err(Failure::new(text));
+            return Err(Failure::new(message));
         }
-        let set = |limits: Track| Track {
+        let set = |limits: StatsTrack| StatsTrack {
             count: self.nodes.unwrap_or(limits.count),
             bytes: self.bytes.unwrap_or(limits.bytes),
             count_hard: self.hard_nodes.unwrap_or(limits.count_hard),
             bytes_hard: self.hard_bytes.unwrap_or(limits.bytes_hard),
         };
-        subject.change(set, true).await?;
+        target.update(set, true).await?;
         // Servers count when this node is made.
-        let usage = client.create(subject.node(STATS), Track::usage(0, 0));
+        let usage = client.create(
+            target.quota_node_path(STATS_NODE),
+            StatsTrack::format_usage(0, 0),
+        );
         match usage.idempotent().await {
             Err(error) if !error.is_node_exists() => Err(error.into()),
             _ => Ok(()),
@@ -95,20 +98,20 @@ pub(crate) struct ListQuota {
 
 impl ListQuota {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let subject = Subject::new(session, &self.path)?;
-        let Some((limits, _)) = subject.read(LIMITS).await? else {
-            return Err(subject.without_quota().await?);
+        let target = QuotaTarget::new(session, &self.path)?;
+        let Some((limits, _)) = target.read(LIMITS_NODE).await? else {
+            return Err(target.no_quota_failure().await?);
         };
-        let used = subject.read(STATS).await?;
-        let used = used.map_or(Track::NONE, |(used, _)| used);
+        let used = target.read(STATS_NODE).await?;
+        let used = used.map_or(StatsTrack::NONE, |(used, _)| used);
         let path = &self.path;
-        Ok(output.print(&answer::Quota { path, limits, used })?)
+        Ok(output.print(&view::Quota { path, limits, used })?)
     }
 }
 
 /// Remove the quota of a node, or one of its limits
 #[derive(Debug, Args)]
-#[command(group = one_limit(), after_help = "Example: zk delquota /app")]
+#[command(group = limit_group(), after_help = "Example: zk delquota /app")]
 pub(crate) struct DelQuota {
     /// That of nodes
     #[arg(short = 'n')]
@@ -128,82 +131,93 @@ pub(crate) struct DelQuota {
 
 impl DelQuota {
     pub(super) async fn run(self, session: &Session) -> Result<(), Failure> {
-        let subject = Subject::new(session, &self.path)?;
-        if subject.read(LIMITS).await?.is_none() {
-            return Err(subject.without_quota().await?);
+        let target = QuotaTarget::new(session, &self.path)?;
+        if target.read(LIMITS_NODE).await?.is_none() {
+            return Err(target.no_quota_failure().await?);
         }
-        let kept = |is_removed: bool, limit: i64| if is_removed { -1 } else { limit };
+        let limit_unless = |is_removed: bool, limit: i64| if is_removed { -1 } else { limit };
         if self.nodes || self.bytes || self.hard_nodes || self.hard_bytes {
-            let remove = |limits: Track| Track {
-                count: kept(self.nodes, limits.count),
-                bytes: kept(self.bytes, limits.bytes),
-                count_hard: kept(self.hard_nodes, limits.count_hard),
-                bytes_hard: kept(self.hard_bytes, limits.bytes_hard),
+            let remove = |limits: StatsTrack| StatsTrack {
+                count: limit_unless(self.nodes, limits.count),
+                bytes: limit_unless(self.bytes, limits.bytes),
+                count_hard: limit_unless(self.hard_nodes, limits.count_hard),
+                bytes_hard: limit_unless(self.hard_bytes, limits.bytes_hard),
             };
-            return subject.change(remove, false).await;
+            return target.update(remove, false).await;
         }
-        subject.remove().await
+        target.remove().await
     }
 }
 
 /// The node that a quota is about.
-struct Subject<'a> {
+struct QuotaTarget<'a> {
     /// As the user names it.
     path: &'a str,
     /// As the ensemble does.
-    full: String,
+    full_path: String,
     client: &'a Client,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> QuotaTarget<'a> {
     fn new(session: &'a Session, path: &'a str) -> Result<Self, Failure> {
-        let above = session.chroot()?.unwrap_or_default();
-        let full = format!("{above}{}", path.trim_end_matches('/'));
-        if full.is_empty() || full == OWN || full.starts_with(&format!("{OWN}/")) {
-            let text = format!(
-                "{path}: the root and the nodes of {OWN} can have no quota; name another node"
+        let chroot = session.chroot()?.unwrap_or_default();
+        let full_path = format!("{chroot}{}", path.trim_end_matches('/'));
+        if full_path.is_empty()
+            || full_path == SYSTEM_PATH
+            || full_path.starts_with(&format!("{SYSTEM_PATH}/"))
+        {
+            let message = format!(
+                "{path}: the root and the nodes of {SYSTEM_PATH} can have no quota; name another node"
             );
-            return Err(Failure::usage(text));
+            return Err(Failure::usage(message));
         }
-        let client = session.client_at_root()?;
-        Ok(Self { path, full, client })
+        let client = session.root_client()?;
+        Ok(Self {
+            path,
+            full_path,
+            client,
+        })
     }
 
-    fn node(&self, name: &str) -> String {
-        node_of(&self.full, name)
+    fn quota_node_path(&self, name: &str) -> String {
+        quota_node_path(&self.full_path, name)
     }
 
     /// What a quota node says, and its version.
-    async fn read(&self, name: &str) -> Result<Option<(Track, i32)>, Failure> {
-        match self.client.get_data(self.node(name)).await {
-            Ok(node) => Ok(Some((Track::parse(&node.data), node.stat.version))),
+    async fn read(&self, name: &str) -> Result<Option<(StatsTrack, i32)>, Failure> {
+        match self.client.get_data(self.quota_node_path(name)).await {
+            Ok(node) => Ok(Some((StatsTrack::parse(&node.data), node.stat.version))),
             Err(error) if error.is_no_node() => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Writes other limits. Without any there are none to begin with, if they may be created.
-    async fn change(&self, change: impl Fn(Track) -> Track, creates: bool) -> Result<(), Failure> {
-        let node = self.node(LIMITS);
-        for _ in 0..ATTEMPTS {
-            let written = match self.read(LIMITS).await? {
+    async fn update(
+        &self,
+        update: impl Fn(StatsTrack) -> StatsTrack,
+        create_if_missing: bool,
+    ) -> Result<(), Failure> {
+        let node = self.quota_node_path(LIMITS_NODE);
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let written = match self.read(LIMITS_NODE).await? {
                 Some((limits, version)) => {
-                    let text = change(limits).to_string();
+                    let text = update(limits).to_string();
                     self.client
                         .set_data(&node, text)
                         .version(version)
                         .await
                         .map(drop)
                 }
-                None if creates => {
-                    let text = change(Track::NONE).to_string();
+                None if create_if_missing => {
+                    let text = update(StatsTrack::NONE).to_string();
                     self.client
                         .create(&node, text)
                         .with_parents()
                         .await
                         .map(drop)
                 }
-                None => return Err(self.without_quota().await?),
+                None => return Err(self.no_quota_failure().await?),
             };
             match written {
                 Ok(()) => return Ok(()),
@@ -215,17 +229,20 @@ impl<'a> Subject<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        let text = "others change the quota all the time; try again when they have ended";
-        Err(Failure::new(format!("{}: {text}", self.path)))
+        let message = "others change the quota all the time; try again when they have ended";
+        Err(Failure::new(format!("{}: {message}", self.path)))
     }
 
     /// Removes both nodes, and those above them that nothing else needs.
     async fn remove(&self) -> Result<(), Failure> {
-        for name in [LIMITS, STATS] {
-            self.client.delete(self.node(name)).idempotent().await?;
+        for name in [LIMITS_NODE, STATS_NODE] {
+            self.client
+                .delete(self.quota_node_path(name))
+                .idempotent()
+                .await?;
         }
-        let above = std::iter::once(self.full.as_str()).chain(above(&self.full));
-        for path in above {
+        let paths = std::iter::once(self.full_path.as_str()).chain(ancestors(&self.full_path));
+        for path in paths {
             match self
                 .client
                 .delete(format!("{QUOTA_ROOT}{path}"))
@@ -241,12 +258,12 @@ impl<'a> Subject<'a> {
     }
 
     /// A node above or below that has a quota.
-    async fn other_quota(&self) -> Result<Option<String>, Failure> {
-        if let Some(above) = self.quota_above().await? {
-            return Ok(Some(above));
+    async fn find_conflicting_quota(&self) -> Result<Option<String>, Failure> {
+        if let Some(ancestor) = self.find_ancestor_quota().await? {
+            return Ok(Some(ancestor));
         }
-        let mut next = vec![self.full.clone()];
-        while let Some(path) = next.pop() {
+        let mut pending = vec![self.full_path.clone()];
+        while let Some(path) = pending.pop() {
             let names = match self
                 .client
                 .get_children(format!("{QUOTA_ROOT}{path}"))
@@ -256,42 +273,49 @@ impl<'a> Subject<'a> {
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(error.into()),
             };
-            if path != self.full && names.iter().any(|name| name == LIMITS) {
+            if path != self.full_path && names.iter().any(|name| name == LIMITS_NODE) {
                 return Ok(Some(path));
             }
-            let below = names
+            let children = names
                 .iter()
-                .filter(|name| ![LIMITS, STATS].contains(&name.as_str()));
-            next.extend(below.map(|name| format!("{path}/{name}")));
+                .filter(|name| ![LIMITS_NODE, STATS_NODE].contains(&name.as_str()));
+            pending.extend(children.map(|name| format!("{path}/{name}")));
         }
         Ok(None)
     }
 
-    async fn quota_above(&self) -> Result<Option<String>, Failure> {
-        for path in above(&self.full) {
-            if self.client.exists(node_of(path, LIMITS)).await?.is_some() {
+    async fn find_ancestor_quota(&self) -> Result<Option<String>, Failure> {
+        for path in ancestors(&self.full_path) {
+            if self
+                .client
+                .exists(quota_node_path(path, LIMITS_NODE))
+                .await?
+                .is_some()
+            {
                 return Ok(Some(path.to_owned()));
             }
         }
         Ok(None)
     }
 
-    async fn without_quota(&self) -> Result<Failure, Failure> {
+    async fn no_quota_failure(&self) -> Result<Failure, Failure> {
         let failure = Failure::new(format!(
             "{}: the node has no quota; setquota sets one",
             self.path
         ));
-        Ok(match self.quota_above().await? {
-            Some(above) => failure.and(format!("{above} has one, which counts this node, too")),
+        Ok(match self.find_ancestor_quota().await? {
+            Some(ancestor) => {
+                failure.with_note(format!("{ancestor} has one, which counts this node, too"))
+            }
             None => failure,
         })
     }
 }
 
 /// The paths above one, the nearest first, without the root.
-fn above(path: &str) -> impl Iterator<Item = &str> {
-    let ends = path.rmatch_indices('/').map(|(at, _)| at);
-    ends.filter(|at| *at > 0).map(|at| &path[..at])
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    let ends = path.rmatch_indices('/').map(|(index, _)| index);
+    ends.filter(|index| *index > 0).map(|index| &path[..index])
 }
 
 #[cfg(test)]
@@ -299,8 +323,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_root_is_above_nothing_with_a_quota() {
-        let paths = |path| above(path).collect::<Vec<_>>();
+    fn ancestors_exclude_root() {
+        let paths = |path| ancestors(path).collect::<Vec<_>>();
         assert_eq!(paths("/a/b/c"), ["/a/b", "/a"]);
         assert!(paths("/a").is_empty());
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Change the members of the ensemble while it runs, and print them
@@ -33,7 +33,7 @@ pub(crate) struct Reconfig {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["add", "remove"])]
     file: Option<PathBuf>,
     /// Only if the configuration has this version, as config shows it
-    #[arg(short, value_name = "VERSION", value_parser = version)]
+    #[arg(short, value_name = "VERSION", value_parser = parse_version)]
     version: Option<i64>,
     /// Show the metadata of the configuration, too
     #[arg(short)]
@@ -41,14 +41,14 @@ pub(crate) struct Reconfig {
 }
 
 /// It is written in hexadecimal.
-fn version(text: &str) -> Result<i64, String> {
+fn parse_version(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     i64::from_str_radix(digits, 16)
         .map_err(|_| "a version is written as config shows it, such as 100000003".to_owned())
 }
 
 /// As the servers read them, whether or not the user has written `server.` before the number.
-fn written(servers: &[String]) -> String {
+fn format_servers(servers: &[String]) -> String {
     let servers = servers
         .iter()
         .map(|server| match server.starts_with("server.") {
@@ -62,13 +62,13 @@ impl Reconfig {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let mut reconfig = session.client()?.reconfig();
         if let Some(file) = &self.file {
-            reconfig = reconfig.members(read(file)?);
+            reconfig = reconfig.members(read_servers(file)?);
         }
         if !self.members.is_empty() {
-            reconfig = reconfig.members(written(&self.members));
+            reconfig = reconfig.members(format_servers(&self.members));
         }
         if !self.add.is_empty() {
-            reconfig = reconfig.joining(written(&self.add));
+            reconfig = reconfig.joining(format_servers(&self.add));
         }
         if !self.remove.is_empty() {
             reconfig = reconfig.leaving(self.remove.join(","));
@@ -77,17 +77,17 @@ impl Reconfig {
             reconfig = reconfig.from_config(version);
         }
         let node = reconfig.await?;
-        Ok(output.print(&answer::Data {
+        Ok(output.print(&view::Data {
             path: "/zookeeper/config",
             data: &node.data,
-            form: answer::Form::Raw,
+            encoding: view::Encoding::Raw,
             stat: self.stat.then_some(node.stat),
         })?)
     }
 }
 
 /// The lines of a configuration file that name servers.
-fn read(file: &PathBuf) -> Result<String, Failure> {
+fn read_servers(file: &PathBuf) -> Result<String, Failure> {
     let text = std::fs::read_to_string(file).map_err(|error| {
         let file = file.display();
         Failure::new(format!("{file} cannot be read: {error}; name another file"))
@@ -95,8 +95,8 @@ fn read(file: &PathBuf) -> Result<String, Failure> {
     let lines = text.lines().map(str::trim);
     let servers: Vec<_> = lines.filter(|line| line.starts_with("server.")).collect();
     if servers.is_empty() {
-        let text = "has no line that begins with server.; name the file with the members";
-        return Err(Failure::usage(format!("{} {text}", file.display())));
+        let message = "has no line that begins with server.; name the file with the members";
+        return Err(Failure::usage(format!("{} {message}", file.display())));
     }
     Ok(servers.join(","))
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use clap_mangen::{Man, generate_to};
 
-use crate::arguments::command_line;
-use crate::complete::registration;
+use crate::arguments::cli_definition;
+use crate::complete::registration_script;
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 
 /// A shell that completes words.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -39,12 +39,12 @@ pub(crate) struct Completion {
 
 impl Completion {
     pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
-        let file = registration(match self.shell {
+        let script = registration_script(match self.shell {
             Shell::Bash => "bash",
             Shell::Zsh => "zsh",
             Shell::Fish => "fish",
         })?;
-        Ok(output.print(&answer::File(&file))?)
+        Ok(output.print(&view::File(&script))?)
     }
 }
 
@@ -63,15 +63,15 @@ pub(crate) struct Manual {
 
 impl Manual {
     pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
-        let Some(folder) = &self.folder else {
+        let Some(dir) = &self.folder else {
             let mut page = Vec::new();
-            Man::new(command_line().disable_help_subcommand(true)).render(&mut page)?;
-            return Ok(output.print(&answer::File(&page))?);
+            Man::new(cli_definition().disable_help_subcommand(true)).render(&mut page)?;
+            return Ok(output.print(&view::File(&page))?);
         };
-        generate_to(command_line(), folder).map_err(|error| {
-            let folder = folder.display();
+        generate_to(cli_definition(), dir).map_err(|error| {
+            let dir = dir.display();
             Failure::new(format!(
-                "{folder}: the pages cannot be written: {error}; name a folder that exists"
+                "{dir}: the pages cannot be written: {error}; name a folder that exists"
             ))
         })
     }

@@ -4,12 +4,12 @@ use clap::{Args, ValueEnum};
 use zk_client::{Client, PersistentWatch};
 
 use crate::failure::Failure;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
-use crate::watches::{Kind, told};
+use crate::watches::{WatchKind, event_view};
 
 /// How many events a reader may be behind. Then there is a gap: whoever does not read must not take all memory.
-const BEHIND: usize = 100_000;
+const MAX_BUFFERED_EVENTS: usize = 100_000;
 
 /// Print a line for each change of a node
 ///
@@ -32,13 +32,13 @@ impl Watch {
         let (client, path) = (session.client()?, self.path.as_str());
         let mut event = "watching";
         loop {
-            let mut watch = set(client, path, self.recursive).await?;
+            let mut watch = add_persistent_watch(client, path, self.recursive).await?;
             let zxid = None;
-            output.print(&answer::Event { event, path, zxid })?;
-            while let Some(seen) = watch.next().await {
+            output.print(&view::Event { event, path, zxid })?;
+            while let Some(watched_event) = watch.next().await {
                 // After the end of a session the next watch begins with the word for it.
-                if seen.kind != zk_client::EventKind::End {
-                    output.print(&told(&seen))?;
+                if watched_event.kind != zk_client::EventKind::Closed {
+                    output.print(&event_view(&watched_event))?;
                 }
             }
             event = "gap";
@@ -47,12 +47,12 @@ impl Watch {
 }
 
 /// Begins to watch.
-pub(crate) async fn set(
+pub(crate) async fn add_persistent_watch(
     client: &Client,
     path: &str,
     is_recursive: bool,
 ) -> Result<PersistentWatch, Failure> {
-    let watch = client.watch(path).buffer(BEHIND);
+    let watch = client.watch(path).buffer(MAX_BUFFERED_EVENTS);
     let watch = match is_recursive {
         true => watch.recursive(),
         false => watch,
@@ -94,8 +94,8 @@ impl AddWatch {
         let Some(watches) = session.watches() else {
             return Watch { path, recursive }.run(session, output).await;
         };
-        let first = set(session.client()?, &path, recursive).await?;
-        watches.keep(session, first, recursive)
+        let first = add_persistent_watch(session.client()?, &path, recursive).await?;
+        watches.add_persistent(session, first, recursive)
     }
 }
 
@@ -127,14 +127,14 @@ pub(crate) struct RemoveWatches {
 impl RemoveWatches {
     pub(super) fn run(self, session: &Session) -> Result<(), Failure> {
         let Some(watches) = session.watches() else {
-            let text = "a command's watches end with it; removewatches is for zk shell";
-            return Err(Failure::usage(text));
+            let message = "a command's watches end with it; removewatches is for zk shell";
+            return Err(Failure::usage(message));
         };
         let all = self.all || !self.children && !self.data;
         let kinds = [
-            (all || self.children).then_some(Kind::Children),
-            (all || self.data).then_some(Kind::Data),
-            all.then_some(Kind::Persistent),
+            (all || self.children).then_some(WatchKind::Children),
+            (all || self.data).then_some(WatchKind::Data),
+            all.then_some(WatchKind::Persistent),
         ];
         let kinds: Vec<_> = kinds.into_iter().flatten().collect();
         match watches.remove(&self.path, &kinds) {

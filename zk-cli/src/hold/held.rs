@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
-use zk_recipes::{Guard, HoldChanges, HoldState, Loss};
+use zk_recipes::{Guard, HoldState, HoldStateChanges, LossReason};
 
 /// How long a release may take. What is not released by then goes with the session, at the end of the process.
-pub(super) const RELEASE: Duration = Duration::from_secs(2);
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Something that is held: a guard, or a node of the session.
 pub(crate) trait Held {
     /// Each path with its token, in the order in which they were acquired; none if the work needs no token.
     fn tokens(&self) -> Vec<(String, u64)>;
     /// The session in which others wait for this.
-    fn queued_in(&self) -> Option<SessionId> {
+    fn contender_session(&self) -> Option<SessionId> {
         None
     }
     /// For how much longer nobody else can have it, if no server answers any more.
@@ -25,15 +25,15 @@ pub(crate) trait Held {
 }
 
 /// What a guard holds.
-pub(crate) struct Guarded {
+pub(crate) struct GuardHold {
     paths: Vec<String>,
     guard: Guard,
-    changes: HoldChanges,
+    changes: HoldStateChanges,
 }
 
-impl Guarded {
+impl GuardHold {
     /// Of one guard for all these paths, in the order in which they were acquired.
-    pub(crate) fn of(guard: Guard, paths: &[&str]) -> Self {
+    pub(crate) fn new(guard: Guard, paths: &[&str]) -> Self {
         Self {
             paths: paths.iter().map(|path| (*path).to_owned()).collect(),
             changes: guard.state_changes(),
@@ -42,7 +42,7 @@ impl Guarded {
     }
 }
 
-impl Held for Guarded {
+impl Held for GuardHold {
     fn tokens(&self) -> Vec<(String, u64)> {
         if let [path] = &self.paths[..] {
             // Several leases of one semaphore have one token for their user.
@@ -54,7 +54,7 @@ impl Held for Guarded {
         self.paths.iter().cloned().zip(tokens).collect()
     }
 
-    fn queued_in(&self) -> Option<SessionId> {
+    fn contender_session(&self) -> Option<SessionId> {
         Some(self.guard.session_id())
     }
 
@@ -75,39 +75,39 @@ impl Held for Guarded {
 
     async fn release(self) {
         // An error says that it goes with the session, which ends after this.
-        drop(tokio::time::timeout(RELEASE, self.guard.release()).await);
+        drop(tokio::time::timeout(RELEASE_TIMEOUT, self.guard.release()).await);
     }
 }
 
 /// What is there for as long as the session: whoever ends it otherwise means it.
-pub(crate) struct InSession {
+pub(crate) struct SessionHold {
     client: Client,
     changes: StateChanges,
-    session: SessionId,
+    session_id: SessionId,
     tokens: Vec<(String, u64)>,
     _heartbeat: QuorumHeartbeat,
 }
 
-impl InSession {
+impl SessionHold {
     /// Waits until a quorum has confirmed the session, or it has ended.
     pub(crate) async fn new(
         client: &Client,
-        session: SessionId,
+        session_id: SessionId,
         tokens: Vec<(String, u64)>,
     ) -> Self {
         let heartbeat = client.quorum_heartbeat();
-        client.wait_until_safe(session).await;
+        client.wait_until_safe(session_id).await;
         Self {
             _heartbeat: heartbeat,
             changes: client.state_changes(),
             client: client.clone(),
-            session,
+            session_id,
             tokens,
         }
     }
 }
 
-impl Held for InSession {
+impl Held for SessionHold {
     fn tokens(&self) -> Vec<(String, u64)> {
         self.tokens.clone()
     }
@@ -119,11 +119,11 @@ impl Held for InSession {
     fn state(&self) -> HoldState {
         let state = self.client.state();
         match state.session_id() {
-            Some(session) if session == self.session => match state.is_connected() {
+            Some(current) if current == self.session_id => match state.is_connected() {
                 true => HoldState::Held,
                 false => HoldState::Suspended,
             },
-            _ => HoldState::Lost(Loss::SessionEnded),
+            _ => HoldState::Lost(LossReason::SessionEnded),
         }
     }
 

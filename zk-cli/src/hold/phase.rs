@@ -9,11 +9,11 @@ use zk_recipes::HoldState;
 
 /// The command gets SIGTERM when this fraction of the session timeout is left. By then the client
 /// has given up on a silent server and tried another one.
-const WARNING: u32 = 6;
+const TERMINATE_TIMEOUT_DIVISOR: u32 = 6;
 /// The work is killed when this part is left: large processes take their time to go.
-const KILL: u32 = 50;
+const KILL_TIMEOUT_DIVISOR: u32 = 50;
 /// But not later than this before the end, as a timer may be late.
-const MARGIN: Duration = Duration::from_millis(20);
+const MIN_KILL_MARGIN: Duration = Duration::from_millis(20);
 
 /// The phases after the grant, in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,69 +22,72 @@ pub(super) enum Phase {
     #[default]
     Held,
     /// The work has been told to end, because others can have it soon.
-    Ending,
+    Terminating,
     /// Others can have it.
     Lost,
 }
 
 /// What the work is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum StopAction {
     /// To end by itself.
-    End,
+    Terminate,
     /// Nothing: it is killed.
-    Die,
+    Kill,
 }
 
 /// Something that is held.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct PhaseTracker {
     phase: Phase,
     /// The negotiated session timeout.
-    timeout: Duration,
+    session_timeout: Duration,
 }
 
-impl Hold {
-    pub(super) fn new(timeout: Duration) -> Self {
+impl PhaseTracker {
+    pub(super) fn new(session_timeout: Duration) -> Self {
         let phase = Phase::Held;
-        Self { phase, timeout }
+        Self {
+            phase,
+            session_timeout,
+        }
     }
 
     /// The phase now, an order that is due, and after which time to look again if there is no news. `safe_for` is the client's.
-    pub(super) fn look(
+    pub(super) fn update(
         &mut self,
         state: HoldState,
         safe_for: Duration,
-    ) -> (Phase, Option<Order>, Option<Duration>) {
-        let warning = self.timeout / WARNING;
-        let kill = (self.timeout / KILL).max(MARGIN);
-        let now = if state.is_final() || safe_for <= kill {
+    ) -> (Phase, Option<StopAction>, Option<Duration>) {
+        let terminate_margin = self.session_timeout / TERMINATE_TIMEOUT_DIVISOR;
+        let kill_margin = (self.session_timeout / KILL_TIMEOUT_DIVISOR).max(MIN_KILL_MARGIN);
+        let current = if state.is_final() || safe_for <= kill_margin {
             Phase::Lost
-        } else if safe_for <= warning {
-            Phase::Ending
+        } else if safe_for <= terminate_margin {
+            Phase::Terminating
         } else {
             Phase::Held
         };
-        let before = self.phase;
-        self.phase = before.max(now);
-        let order = match self.phase {
-            phase if phase == before => None,
+        let previous = self.phase;
+        self.phase = previous.max(current);
+        let action = match self.phase {
+            phase if phase == previous => None,
             Phase::Held => None,
-            Phase::Ending => Some(Order::End),
-            Phase::Lost => Some(Order::Die),
+            Phase::Terminating => Some(StopAction::Terminate),
+            Phase::Lost => Some(StopAction::Kill),
         };
-        let again = match self.phase {
-            Phase::Held => Some(safe_for - warning),
-            Phase::Ending => Some(safe_for - kill),
+        let recheck_in = match self.phase {
+            Phase::Held => Some(safe_for - terminate_margin),
+            Phase::Terminating => Some(safe_for - kill_margin),
             Phase::Lost => None,
         };
-        (self.phase, order, again)
+        (self.phase, action, recheck_in)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use zk_recipes::Loss;
+    use zk_recipes::LossReason;
 
     use super::*;
 
@@ -93,63 +96,67 @@ mod tests {
     }
 
     const HELD: HoldState = HoldState::Held;
-    const DOUBT: HoldState = HoldState::Suspended;
+    const SUSPENDED: HoldState = HoldState::Suspended;
 
     #[test]
-    fn a_lost_connection_ends_the_work_before_others_can_hold() {
-        let mut hold = Hold::new(ms(6_000));
+    fn connection_loss_stops_work_before_session_can_expire() {
+        let mut tracker = PhaseTracker::new(ms(6_000));
         assert_eq!(
-            hold.look(HELD, ms(6_000)),
+            tracker.update(HELD, ms(6_000)),
             (Phase::Held, None, Some(ms(5_000)))
         );
         assert_eq!(
-            hold.look(DOUBT, ms(2_000)),
+            tracker.update(SUSPENDED, ms(2_000)),
             (Phase::Held, None, Some(ms(1_000)))
         );
         assert_eq!(
-            hold.look(DOUBT, ms(1_000)),
-            (Phase::Ending, Some(Order::End), Some(ms(880)))
+            tracker.update(SUSPENDED, ms(1_000)),
+            (
+                Phase::Terminating,
+                Some(StopAction::Terminate),
+                Some(ms(880))
+            )
         );
         assert_eq!(
-            hold.look(DOUBT, ms(900)),
-            (Phase::Ending, None, Some(ms(780)))
+            tracker.update(SUSPENDED, ms(900)),
+            (Phase::Terminating, None, Some(ms(780)))
         );
         assert_eq!(
-            hold.look(DOUBT, ms(120)),
-            (Phase::Lost, Some(Order::Die), None)
+            tracker.update(SUSPENDED, ms(120)),
+            (Phase::Lost, Some(StopAction::Kill), None)
         );
-        assert_eq!(hold.look(DOUBT, ms(0)), (Phase::Lost, None, None));
+        assert_eq!(tracker.update(SUSPENDED, ms(0)), (Phase::Lost, None, None));
     }
 
     #[test]
-    fn a_short_doubt_interrupts_nothing() {
-        let mut hold = Hold::new(ms(6_000));
-        for (state, safe_for) in [(HELD, 6_000), (DOUBT, 1_001), (HELD, 5_999)] {
-            let (phase, order, _) = hold.look(state, ms(safe_for));
-            assert_eq!((phase, order), (Phase::Held, None));
+    fn brief_suspension_does_not_stop_work() {
+        let mut tracker = PhaseTracker::new(ms(6_000));
+        for (state, safe_for) in [(HELD, 6_000), (SUSPENDED, 1_001), (HELD, 5_999)] {
+            let (phase, action, _) = tracker.update(state, ms(safe_for));
+            assert_eq!((phase, action), (Phase::Held, None));
         }
     }
 
     #[test]
-    fn work_that_was_told_to_end_is_not_whole_and_may_take_its_time_once_the_connection_is_back() {
-        let mut hold = Hold::new(ms(6_000));
-        hold.look(HELD, ms(6_000));
-        hold.look(DOUBT, ms(500));
+    fn reconnect_while_terminating_keeps_phase_and_postpones_kill() {
+        let mut tracker = PhaseTracker::new(ms(6_000));
+        tracker.update(HELD, ms(6_000));
+        tracker.update(SUSPENDED, ms(500));
         assert_eq!(
-            hold.look(HELD, ms(6_000)),
-            (Phase::Ending, None, Some(ms(5_880)))
+            tracker.update(HELD, ms(6_000)),
+            (Phase::Terminating, None, Some(ms(5_880)))
         );
     }
 
     #[test]
-    fn a_loss_without_a_warning_kills_at_once() {
-        let mut hold = Hold::new(ms(6_000));
-        hold.look(HELD, ms(6_000));
-        let lost = HoldState::Lost(Loss::NodeDeleted);
+    fn sudden_loss_kills_work_immediately() {
+        let mut tracker = PhaseTracker::new(ms(6_000));
+        tracker.update(HELD, ms(6_000));
+        let lost = HoldState::Lost(LossReason::NodeDeleted);
         assert_eq!(
-            hold.look(lost, ms(6_000)),
-            (Phase::Lost, Some(Order::Die), None)
+            tracker.update(lost, ms(6_000)),
+            (Phase::Lost, Some(StopAction::Kill), None)
         );
-        assert_eq!(hold.look(lost, ms(6_000)), (Phase::Lost, None, None));
+        assert_eq!(tracker.update(lost, ms(6_000)), (Phase::Lost, None, None));
     }
 }

@@ -9,65 +9,65 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use zk_client::SessionId;
-use zk_recipes::{Error, FencingToken, GuardWatcher, HoldChanges, HoldState, LeaderSelector};
+use zk_recipes::{Error, FencingToken, GuardWatcher, HoldState, HoldStateChanges, LeaderSelector};
 
-use super::Patience;
-use super::held::{Held, RELEASE};
+use super::WaitMode;
+use super::held::{Held, RELEASE_TIMEOUT};
 
 /// Leads, until it is released or dropped.
-pub(crate) struct Term {
+pub(crate) struct LeaderTerm {
     path: String,
     watcher: GuardWatcher,
-    changes: HoldChanges,
+    changes: HoldStateChanges,
     /// Its end is that of the selector's work.
-    work: oneshot::Sender<Infallible>,
+    release_tx: oneshot::Sender<Infallible>,
     /// `None` if that has ended already, because the term was lost at once.
-    run: Option<Run>,
+    run: Option<SelectorRun>,
 }
 
-type Run = Pin<Box<dyn Future<Output = Result<Option<Result<(), Infallible>>, Error>>>>;
+type SelectorRun = Pin<Box<dyn Future<Output = Result<Option<Result<(), Infallible>>, Error>>>>;
 
-impl Term {
-    /// Waits until the selector leads; `None` if others were to be waited for longer than `patience` allows.
+impl LeaderTerm {
+    /// Waits until the selector leads; `None` if others were to be waited for longer than `wait_mode` allows.
     ///
     /// # Cancellation
     /// Safe: the selector leaves the queue in the background.
-    pub(crate) async fn of(
+    pub(crate) async fn acquire(
         selector: LeaderSelector,
-        patience: Patience,
+        wait_mode: WaitMode,
     ) -> Result<Option<Self>, Error> {
         let path = selector.path().as_str().to_owned();
-        let (leads, mut terms) = mpsc::unbounded_channel();
-        let mut run: Run = Box::pin(async move {
-            let work = |term| {
-                let (work, over) = oneshot::channel();
+        let (term_tx, mut term_rx) = mpsc::unbounded_channel();
+        let mut run: SelectorRun = Box::pin(async move {
+            let work = |watcher| {
+                let (release_tx, release_rx) = oneshot::channel();
                 // Received below, in the same task.
-                drop(leads.send((term, work)));
+                drop(term_tx.send((watcher, release_tx)));
                 async move {
                     // Nothing is sent: the sender goes with the hold.
-                    let _ended = over.await;
+                    let _released = release_rx.await;
                     Ok(())
                 }
             };
-            match patience {
-                Patience::Endless => selector.run(work).await.map(Some),
-                Patience::Limited(limit) => selector.run_timeout(limit, work).await,
-                Patience::None => selector.run_timeout(Duration::ZERO, work).await,
+            match wait_mode {
+                WaitMode::Forever => selector.run(work).await.map(Some),
+                WaitMode::Timeout(timeout) => selector.run_timeout(timeout, work).await,
+                WaitMode::NoWait => selector.run_timeout(Duration::ZERO, work).await,
             }
         });
-        let ((watcher, work), run) = tokio::select! {
+        let ((watcher, release_tx), run) = tokio::select! {
             biased;
-            ended = &mut run => match terms.try_recv() {
-                Ok(led) => (led, None),
-                Err(_) => return ended.map(|_| None),
+            result = &mut run => match term_rx.try_recv() {
+                Ok(term) => (term, None),
+                Err(_) => return result.map(|_| None),
             },
-            Some(led) = terms.recv() => (led, Some(run)),
+            Some(term) = term_rx.recv() => (term, Some(run)),
         };
         Ok(Some(Self {
             path,
             changes: watcher.state_changes(),
             watcher,
-            work,
+            release_tx,
             run,
         }))
     }
@@ -77,12 +77,12 @@ impl Term {
     }
 }
 
-impl Held for Term {
+impl Held for LeaderTerm {
     fn tokens(&self) -> Vec<(String, u64)> {
         vec![(self.path.clone(), self.fencing_token().get())]
     }
 
-    fn queued_in(&self) -> Option<SessionId> {
+    fn contender_session(&self) -> Option<SessionId> {
         Some(self.watcher.session_id())
     }
 
@@ -102,10 +102,10 @@ impl Held for Term {
     }
 
     async fn release(self) {
-        drop(self.work);
+        drop(self.release_tx);
         if let Some(run) = self.run {
             // An error says that it goes with the session, which ends after this.
-            drop(tokio::time::timeout(RELEASE, run).await);
+            drop(tokio::time::timeout(RELEASE_TIMEOUT, run).await);
         }
     }
 }

@@ -10,42 +10,42 @@ use nix::unistd::{self, Pid};
 
 /// The terminal, while another group has it. Dropping this takes it back.
 #[derive(Debug)]
-pub(super) struct Lent {
+pub(super) struct ForegroundGuard {
     terminal: File,
-    owner: Pid,
-    borrower: Pid,
+    original_group: Pid,
+    foreground_group: Pid,
 }
 
-impl Lent {
+impl ForegroundGuard {
     /// Gives the terminal to `group`, if it is this process's to give.
-    pub(super) fn to(group: Pid) -> nix::Result<Self> {
+    pub(super) fn new(group: Pid) -> nix::Result<Self> {
         let terminal = File::open("/dev/tty").map_err(|_| nix::Error::ENOTTY)?;
-        let owner = unistd::getpgrp();
-        if unistd::tcgetpgrp(&terminal)? != owner {
+        let original_group = unistd::getpgrp();
+        if unistd::tcgetpgrp(&terminal)? != original_group {
             return Err(nix::Error::EPERM);
         }
         unistd::tcsetpgrp(&terminal, group)?;
         Ok(Self {
             terminal,
-            owner,
-            borrower: group,
+            original_group,
+            foreground_group: group,
         })
     }
 }
 
-impl Drop for Lent {
+impl Drop for ForegroundGuard {
     fn drop(&mut self) {
         // A shell may have taken it for another job since.
-        if unistd::tcgetpgrp(&self.terminal) != Ok(self.borrower) {
+        if unistd::tcgetpgrp(&self.terminal) != Ok(self.foreground_group) {
             return;
         }
         // Taken back from the background, which this signal would stop.
-        let mut stops = SigSet::empty();
-        stops.add(Signal::SIGTTOU);
-        if stops.thread_block().is_ok() {
+        let mut blocked = SigSet::empty();
+        blocked.add(Signal::SIGTTOU);
+        if blocked.thread_block().is_ok() {
             // A terminal that is gone needs no owner.
-            let _gone = unistd::tcsetpgrp(&self.terminal, self.owner);
-            let _unblocked = stops.thread_unblock();
+            let _gone = unistd::tcsetpgrp(&self.terminal, self.original_group);
+            let _unblocked = blocked.thread_unblock();
         }
     }
 }

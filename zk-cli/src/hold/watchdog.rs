@@ -1,9 +1,9 @@
 //! A process that kills the command and its children where `zk` cannot do so any more, because it was killed itself.
 //!
-//! It is this program again, under another [name](WATCHDOG), and waits for the end of a pipe that only `zk` keeps open: the system
+//! It is this program again, under another [name](WATCHDOG_ARG0), and waits for the end of a pipe that only `zk` keeps open: the system
 //! closes it however `zk` ends. When the command has ended, `zk` ends the watchdog first, which then does nothing.
 //!
-//! The command begins as this program, too, as a [launcher](LAUNCHER): it writes its number into the pipe before it becomes the command. So at no
+//! The command begins as this program, too, as a [launcher](LAUNCHER_ARG0): it writes its number into the pipe before it becomes the command. So at no
 //! time there is a command that the watchdog does not know.
 //!
 //! It does without a parent-death signal, which Linux alone has and which does not reach the children of the command.
@@ -20,12 +20,12 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::{self, Pid};
 
-use crate::failure::{Failure, NOT_FOUND, NOT_STARTED};
+use crate::failure::{EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, Failure};
 
 /// What lists of processes show. `killall zk` does not mean it.
-const WATCHDOG: &str = "zk-watchdog";
+const WATCHDOG_ARG0: &str = "zk-watchdog";
 /// The name of a command that is about to be one.
-const LAUNCHER: &str = "zk-launcher";
+const LAUNCHER_ARG0: &str = "zk-launcher";
 
 /// The process, as `zk` sees it. Dropping this ends it without consequences.
 pub(super) struct Watchdog {
@@ -35,8 +35,8 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     pub(super) fn start() -> io::Result<Self> {
-        let mut process = Command::new(this_program()?)
-            .arg0(WATCHDOG)
+        let mut process = Command::new(self_exe()?)
+            .arg0(WATCHDOG_ARG0)
             // Signals to this group, as from a terminal, do not mean it; nor does it keep a folder or a pipe in use.
             .process_group(0)
             .current_dir("/")
@@ -53,15 +53,15 @@ impl Watchdog {
     pub(super) fn launch(
         &self,
         command: &[OsString],
-        variables: &[(&str, String)],
+        env: &[(&str, String)],
     ) -> io::Result<tokio::process::Child> {
         // In contrast to the original, a duplicate stays open in the processes that are started meanwhile: this one.
         let lifeline = unistd::dup(&self.lifeline)?;
-        tokio::process::Command::new(this_program()?)
-            .arg0(LAUNCHER)
+        tokio::process::Command::new(self_exe()?)
+            .arg0(LAUNCHER_ARG0)
             .arg(lifeline.as_raw_fd().to_string())
             .args(command)
-            .envs(variables.iter().map(|(name, value)| (name, value)))
+            .envs(env.iter().map(|(name, value)| (name, value)))
             .process_group(0)
             .spawn()
     }
@@ -76,7 +76,7 @@ impl Drop for Watchdog {
 }
 
 /// Also where its file was replaced by a newer one since it was started.
-fn this_program() -> io::Result<PathBuf> {
+fn self_exe() -> io::Result<PathBuf> {
     if cfg!(target_os = "linux") {
         return Ok("/proc/self/exe".into());
     }
@@ -84,66 +84,66 @@ fn this_program() -> io::Result<PathBuf> {
 }
 
 /// Does what this process was started for, if that is a duty of this page. Returns the exit status.
-pub(crate) fn on_duty() -> Option<u8> {
+pub(crate) fn run_if_helper() -> Option<u8> {
     let mut arguments = std::env::args_os();
     let name = arguments.next()?;
-    if name == WATCHDOG {
-        watch();
+    if name == WATCHDOG_ARG0 {
+        run_watchdog();
         return Some(0);
     }
-    (name == LAUNCHER).then(|| launch(arguments).report())
+    (name == LAUNCHER_ARG0).then(|| run_launcher(arguments).report())
 }
 
-fn watch() {
+fn run_watchdog() {
     // Whoever ends all processes of a service one after the other ends the command as well, which may take its time.
     let _unblocked = SigSet::all().thread_block();
     let mut lifeline = io::stdin().lock();
-    let mut group = [0; size_of::<u32>()];
-    if lifeline.read_exact(&mut group).is_err() {
+    let mut pgid = [0; size_of::<u32>()];
+    if lifeline.read_exact(&mut pgid).is_err() {
         // There is no command.
         return;
     }
     // Nobody writes more: this ends with `zk`.
     drop(io::copy(&mut lifeline, &mut io::sink()));
-    if let Ok(group) = i32::try_from(u32::from_ne_bytes(group)) {
+    if let Ok(pgid) = i32::try_from(u32::from_ne_bytes(pgid)) {
         // The only failure is that nobody is left.
-        let _nobody = killpg(Pid::from_raw(group), Signal::SIGKILL);
+        let _no_such_group = killpg(Pid::from_raw(pgid), Signal::SIGKILL);
     }
 }
 
 /// Becomes the command. Returns why not.
-fn launch(mut arguments: ArgsOs) -> Failure {
-    let lifeline = arguments.next().and_then(|number| {
-        let number = number.to_str()?;
-        number.parse::<RawFd>().ok()
+fn run_launcher(mut arguments: ArgsOs) -> Failure {
+    let lifeline = arguments.next().and_then(|fd| {
+        let fd = fd.to_str()?;
+        fd.parse::<RawFd>().ok()
     });
     let (Some(lifeline), Some(program)) = (lifeline, arguments.next()) else {
-        return Failure::usage(format!("{LAUNCHER} is no command; run zk"));
+        return Failure::usage(format!("{LAUNCHER_ARG0} is no command; run zk"));
     };
     let name = program.to_string_lossy();
-    let number = std::process::id().to_ne_bytes();
-    let watched = OpenOptions::new()
+    let pid = std::process::id().to_ne_bytes();
+    let registered = OpenOptions::new()
         .write(true)
         .open(format!("/dev/fd/{lifeline}"))
-        .and_then(|mut pipe| pipe.write_all(&number))
+        .and_then(|mut pipe| pipe.write_all(&pid))
         // The command must not keep it open: the watchdog waits for its end.
         .and_then(|()| Ok(unistd::close(lifeline)?));
-    if let Err(error) = watched {
-        return unwatched(&name, &error);
+    if let Err(error) = registered {
+        return watchdog_failure(&name, &error);
     }
     let error = Command::new(&program).args(arguments).exec();
-    let (status, what_now) = match error.kind() {
-        io::ErrorKind::NotFound => (NOT_FOUND, "write its path, or add its folder to PATH"),
-        _ => (NOT_STARTED, "make it a program that can be run"),
+    let (status, hint) = match error.kind() {
+        io::ErrorKind::NotFound => (EXIT_NOT_FOUND, "write its path, or add its folder to PATH"),
+        _ => (EXIT_CANNOT_EXECUTE, "make it a program that can be run"),
     };
-    let text = format!("{name} does not start: {error}; {what_now}");
-    Failure::with_status(status, text)
+    let message = format!("{name} does not start: {error}; {hint}");
+    Failure::with_status(status, message)
 }
 
 /// A command that nothing would end in time is not started.
-pub(super) fn unwatched(name: &str, error: &io::Error) -> Failure {
-    let text = format!(
+pub(super) fn watchdog_failure(name: &str, error: &io::Error) -> Failure {
+    let message = format!(
         "{name} is not started, because nothing can watch over it: {error}; it takes two processes, and on Linux /proc"
     );
-    Failure::with_status(NOT_STARTED, text)
+    Failure::with_status(EXIT_CANNOT_EXECUTE, message)
 }

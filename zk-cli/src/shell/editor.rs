@@ -19,93 +19,95 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use zk_client::Client;
 
-use super::{line, words};
+use super::{line, tokenizer};
 use crate::complete;
 use crate::failure::Failure;
 
 /// How many lines are remembered from one shell to the next.
-const HISTORY: usize = 1_000;
+const MAX_HISTORY_LINES: usize = 1_000;
 
 /// What somebody typed.
-pub(super) enum Typed {
+pub(super) enum EditorInput {
     Line(String),
     /// Ctrl-C: the line is given up.
-    Nothing,
+    Interrupted,
     /// Ctrl-D, or the terminal is gone.
-    End,
+    Eof,
 }
 
 /// A line is wanted.
-struct Ask {
+struct ReadRequest {
     prompt: String,
     /// Whose nodes complete the paths.
     client: Client,
-    answer: oneshot::Sender<Typed>,
+    reply_tx: oneshot::Sender<EditorInput>,
 }
 
 /// The thread that edits.
 pub(super) struct Editor {
-    asks: blocking::Sender<Ask>,
+    requests: blocking::Sender<ReadRequest>,
 }
 
 impl Editor {
     /// Tells `events` as they come.
     pub(super) fn start(events: mpsc::Receiver<Vec<u8>>) -> Result<Self, Failure> {
-        let refused = |error: ReadlineError| {
+        let to_failure = |error: ReadlineError| {
             Failure::new(format!(
                 "the terminal cannot be used: {error}; write the lines to standard input"
             ))
         };
-        let mut lines = Lines::new().map_err(refused)?;
-        lines.set_completion_type(CompletionType::List);
-        lines.set_completion_show_all_if_ambiguous(true);
-        lines.set_max_history_size(HISTORY).map_err(refused)?;
+        let mut editor = LineEditor::new().map_err(to_failure)?;
+        editor.set_completion_type(CompletionType::List);
+        editor.set_completion_show_all_if_ambiguous(true);
+        editor
+            .set_max_history_size(MAX_HISTORY_LINES)
+            .map_err(to_failure)?;
         let file = history_file();
         if let Some(file) = file.as_deref().filter(|file| file.exists()) {
-            recall(&mut lines, file);
+            load_history(&mut editor, file);
         }
-        let printer = lines.create_external_printer().map_err(refused)?;
+        let printer = editor.create_external_printer().map_err(to_failure)?;
         // A thread of its own: the editor takes one event after the other, and nothing of the session is to wait for it.
-        std::thread::spawn(move || tell(events, printer));
-        let (asks, asked) = blocking::channel::<Ask>();
+        std::thread::spawn(move || print_events(events, printer));
+        let (requests, request_rx) = blocking::channel::<ReadRequest>();
         let runtime = Handle::current();
         std::thread::spawn(move || {
-            for ask in asked {
-                let completion = Completion {
-                    client: ask.client,
+            for request in request_rx {
+                let completer = ShellCompleter {
+                    client: request.client,
                     runtime: runtime.clone(),
                 };
-                lines.set_helper(Some(completion));
-                let typed = match lines.readline(&ask.prompt) {
+                editor.set_helper(Some(completer));
+                let input = match editor.readline(&request.prompt) {
                     Ok(text) => {
-                        remember(&mut lines, &text, file.as_ref());
-                        Typed::Line(text)
+                        add_to_history(&mut editor, &text, file.as_ref());
+                        EditorInput::Line(text)
                     }
-                    Err(ReadlineError::Interrupted) => Typed::Nothing,
-                    Err(_) => Typed::End,
+                    Err(ReadlineError::Interrupted) => EditorInput::Interrupted,
+                    Err(_) => EditorInput::Eof,
                 };
                 // Nobody waits for it when the shell ends.
-                let _ = ask.answer.send(typed);
+                let _ = request.reply_tx.send(input);
             }
         });
-        Ok(Self { asks })
+        Ok(Self { requests })
     }
 
     /// The next line.
-    pub(super) async fn next(&self, prompt: String, client: Client) -> Typed {
-        let (answer, typed) = oneshot::channel();
-        let ask = Ask {
+    pub(super) async fn read_line(&self, prompt: String, client: Client) -> EditorInput {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let request = ReadRequest {
             prompt,
             client,
-            answer,
+            reply_tx,
         };
         // The thread ends only with this value, or by a panic, which is told by then.
-        drop(self.asks.send(ask));
-        typed.await.unwrap_or(Typed::End)
+        drop(self.requests.send(request));
+        reply_rx.await.unwrap_or(EditorInput::Eof)
     }
 }
 
-fn tell(mut events: mpsc::Receiver<Vec<u8>>, mut printer: impl ExternalPrinter) {
+fn print_events(mut events: mpsc::Receiver<Vec<u8>>, mut printer: impl ExternalPrinter) {
     while let Some(event) = events.blocking_recv() {
         let text = String::from_utf8_lossy(&event).into_owned();
         if printer.print(text).is_err() {
@@ -122,53 +124,53 @@ fn history_file() -> Option<PathBuf> {
             .filter(|value| !value.is_empty())
             .map(PathBuf::from)
     };
-    let states =
+    let state_dir =
         variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")))?;
-    Some(states.join("zk").join("history"))
+    Some(state_dir.join("zk").join("history"))
 }
 
-type Lines = rustyline::Editor<Completion, FileHistory>;
+type LineEditor = rustyline::Editor<ShellCompleter, FileHistory>;
 
 /// Reads the lines of earlier shells.
-fn recall(lines: &mut Lines, file: &Path) {
-    if lines.load_history(file).is_ok() {
+fn load_history(editor: &mut LineEditor, file: &Path) {
+    if editor.load_history(file).is_ok() {
         return;
     }
     // Something else has written into it. What is text there stays, and the next lines can be added again.
-    let Ok(found) = fs::read(file) else {
+    let Ok(contents) = fs::read(file) else {
         return;
     };
-    for line in String::from_utf8_lossy(&found).lines().skip(1) {
-        drop(lines.add_history_entry(line));
+    for line in String::from_utf8_lossy(&contents).lines().skip(1) {
+        drop(editor.add_history_entry(line));
     }
-    drop(lines.save_history(file));
+    drop(editor.save_history(file));
 }
 
 /// A line with a password is not kept anywhere.
-fn remember(lines: &mut Lines, text: &str, file: Option<&PathBuf>) {
-    if !line::is_to_be_kept(text) {
+fn add_to_history(editor: &mut LineEditor, text: &str, file: Option<&PathBuf>) {
+    if !line::is_safe_for_history(text) {
         return;
     }
-    let kept = lines.add_history_entry(text);
-    if let (Ok(true), Some(file)) = (kept, file) {
+    let added = editor.add_history_entry(text);
+    if let (Ok(true), Some(file)) = (added, file) {
         // rustyline makes the file itself private.
         let create = |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let folder = file.parent().map_or(Ok(()), create);
-        let saved = folder
+        let created_dir = file.parent().map_or(Ok(()), create);
+        let saved = created_dir
             .map_err(ReadlineError::from)
-            .and_then(|()| lines.append_history(file));
+            .and_then(|()| editor.append_history(file));
         // A home that cannot be written costs the memory of this line, and nothing that the user asked for.
         drop(saved);
     }
 }
 
 /// Completes commands, their options, and the paths of nodes.
-struct Completion {
+struct ShellCompleter {
     client: Client,
     runtime: Handle,
 }
 
-impl Completer for Completion {
+impl Completer for ShellCompleter {
     type Candidate = Pair;
 
     fn complete(
@@ -177,33 +179,40 @@ impl Completer for Completion {
         cursor: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let (start, typed) = words::typed(&line[..cursor]);
+        let (start, typed) = tokenizer::split_partial(&line[..cursor]);
         let (client, runtime) = (self.client.clone(), self.runtime.clone());
-        let children = move |path: &str| runtime.block_on(complete::children(&client, path));
+        let children = move |path: &str| runtime.block_on(complete::fetch_children(&client, path));
         let candidates = complete::candidates(line::definition(), typed, children);
-        let quoted: Vec<_> = candidates.iter().map(|word| words::quoted(word)).collect();
+        let quoted: Vec<_> = candidates
+            .iter()
+            .map(|candidate| tokenizer::quote(candidate))
+            .collect();
         // What several have in common is inserted, and that begins with a quotation mark only if all do.
         let are_quoted = candidates
             .iter()
             .zip(&quoted)
-            .all(|(word, quoted)| word != quoted);
+            .all(|(candidate, quoted)| candidate != quoted);
         let pairs = candidates
             .into_iter()
             .zip(quoted)
-            .map(|(word, quoted)| Pair {
-                replacement: if are_quoted { quoted } else { word.clone() },
-                display: word,
+            .map(|(candidate, quoted)| Pair {
+                replacement: if are_quoted {
+                    quoted
+                } else {
+                    candidate.clone()
+                },
+                display: candidate,
             });
         Ok((start, pairs.collect()))
     }
 }
 
-impl Hinter for Completion {
+impl Hinter for ShellCompleter {
     type Hint = String;
 }
 
-impl Highlighter for Completion {}
+impl Highlighter for ShellCompleter {}
 
-impl Validator for Completion {}
+impl Validator for ShellCompleter {}
 
-impl Helper for Completion {}
+impl Helper for ShellCompleter {}

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
-use super::words;
+use super::tokenizer;
 use crate::arguments;
 use crate::command::Command;
 use crate::failure::Failure;
@@ -82,28 +82,28 @@ pub(super) fn is_empty(text: &str) -> bool {
 }
 
 /// Reads a line, and how its answer is to be printed.
-pub(super) fn read(text: &str, output: &Output) -> Result<(Line, Output), Failure> {
-    let mut words = words::split(text).map_err(Failure::usage)?;
-    if words.len() > 1 && words[0] == "zk" {
+pub(super) fn parse(text: &str, output: &Output) -> Result<(Line, Output), Failure> {
+    let mut args = tokenizer::split(text).map_err(Failure::usage)?;
+    if args.len() > 1 && args[0] == "zk" {
         // As the examples of the help have it.
-        words.remove(0);
+        args.remove(0);
     }
-    let words = words.into_iter().map(OsString::from).collect();
+    let args = args.into_iter().map(OsString::from).collect();
     let Arguments {
         output: format,
         quiet,
         line,
-    } = arguments::read_line(definition(), words)?;
-    Ok((line, output.clone().changed(format, quiet)))
+    } = arguments::parse_shell_line(definition(), args)?;
+    Ok((line, output.clone().with_overrides(format, quiet)))
 }
 
 /// Whether a line may be remembered: nobody's password can stand there. Behind a command that does not exist, there may be one.
-pub(super) fn is_to_be_kept(text: &str) -> bool {
+pub(super) fn is_safe_for_history(text: &str) -> bool {
     let definition = definition();
     let is_safe = |line: &str| {
-        let words = words::split(line).unwrap_or_default();
-        let is_command = |word: &String| definition.find_subcommand(word).is_some();
-        words.iter().any(is_command) && !words.iter().any(|word| suggests_credentials(word))
+        let args = tokenizer::split(line).unwrap_or_default();
+        let is_command = |arg: &String| definition.find_subcommand(arg).is_some();
+        args.iter().any(is_command) && !args.iter().any(|arg| suggests_credentials(arg))
     };
     // Pasted text has several lines.
     let mut lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -111,8 +111,8 @@ pub(super) fn is_to_be_kept(text: &str) -> bool {
 }
 
 /// Returns a line as `history` lists it: without its arguments if they may hold a password.
-pub(super) fn redacted(text: &str) -> String {
-    if is_to_be_kept(text) {
+pub(super) fn redact(text: &str) -> String {
+    if is_safe_for_history(text) {
         return text.to_owned();
     }
     let first = text.split_whitespace().next().unwrap_or_default();
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_with_passwords_are_not_kept() {
+    fn lines_with_passwords_are_excluded_from_history() {
         for line in [
             "ls /",
             "-o json get /a",
@@ -135,7 +135,7 @@ mod tests {
             "setAcl /a auth::cdrwa",
             "ls /\n\nls /auth",
         ] {
-            assert!(is_to_be_kept(line), "{line}");
+            assert!(is_safe_for_history(line), "{line}");
         }
         for line in [
             "",
@@ -150,7 +150,7 @@ mod tests {
             "create /a --acl=digest:bob:hash:cdrwa",
             "ls /\nadauth token secret",
         ] {
-            assert!(!is_to_be_kept(line), "{line}");
+            assert!(!is_safe_for_history(line), "{line}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `zk shell`: commands line by line, in one session.
 //!
-//! At a terminal an [`editor`] reads the lines; elsewhere they are those of standard input, for scripts. Both are split into [`words`] as
+//! At a terminal an [`editor`] reads the lines; elsewhere they are those of standard input, for scripts. Both are split into [`tokenizer`] as
 //! `zkCli.sh` does, and read as [`mod@line`] says. The session goes on from line to line, with its ephemeral nodes and its
 //! [`Watches`], which tell their events beside the lines.
 //!
@@ -10,7 +10,7 @@
 mod editor;
 mod line;
 mod terminal;
-mod words;
+mod tokenizer;
 
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
@@ -26,30 +26,30 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, LocalSet};
 use zk_client::{Client, SessionState};
 
-use crate::command::{Command, Needs};
-use crate::failure::{BY_SIGNAL, FAILED, Failure, UNREACHABLE};
-use crate::input::Lines;
-use crate::output::{Output, answer};
+use crate::command::{Command, TerminalUse};
+use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
+use crate::input::LineReader;
+use crate::output::{Output, view};
 use crate::session::{Session, Settings};
-use crate::watches::{Teller, Watches};
-use editor::{Editor, Typed};
+use crate::watches::{Notifier, Watches};
+use editor::{Editor, EditorInput};
 #[cfg(test)]
 pub(crate) use line::definition;
 use line::{Line, Switch};
-use terminal::{Terminal, can_edit};
+use terminal::{TerminalGuard, can_edit};
 
 const GREETING: &str =
     "help lists the commands, Tab completes them and paths, Ctrl-D ends the shell";
 /// How long the first line may wait for a connection, so that its prompt shows it.
-const CONNECTING: Duration = Duration::from_secs(1);
+const INITIAL_CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// How many lines `history` lists, as in `zkCli.sh`.
-const SHOWN: usize = 11;
+const HISTORY_LINES_SHOWN: usize = 11;
 /// How many events wait to be told.
-const EVENTS: usize = 1_024;
+const MAX_QUEUED_EVENTS: usize = 1_024;
 /// The end of a command that Ctrl-C ended, as shells say it.
-const INTERRUPTED: u8 = BY_SIGNAL + 2;
+const EXIT_INTERRUPTED: u8 = EXIT_SIGNAL_BASE + 2;
 /// The end of one whose answer nobody reads.
-const UNREAD: u8 = BY_SIGNAL + 13;
+const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 
 /// Take commands line by line, as zkCli.sh does
 ///
@@ -67,17 +67,17 @@ pub(crate) struct Shell {
 
 impl Shell {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        let lines = LocalSet::new();
-        lines
+        let local_set = LocalSet::new();
+        local_set
             .run_until(async {
-                let (events, told) = mpsc::channel(EVENTS);
+                let (event_tx, event_rx) = mpsc::channel(MAX_QUEUED_EVENTS);
                 let mut output = output.clone();
-                output.is_one_of_many = true;
-                let teller = Teller::new(output.clone(), events);
-                let state = State::new(session.settings(), output, teller);
+                output.ensure_newline = true;
+                let notifier = Notifier::new(output.clone(), event_tx);
+                let repl = Repl::new(session.settings(), output, notifier);
                 match can_edit() {
-                    true => state.converse(told, self.stop).await,
-                    false => state.follow(told, self.stop).await,
+                    true => repl.run_interactive(event_rx, self.stop).await,
+                    false => repl.run_script(event_rx, self.stop).await,
                 }
             })
             .await
@@ -85,13 +85,13 @@ impl Shell {
 }
 
 /// What a shell knows from line to line.
-struct State {
+struct Repl {
     settings: Settings,
     session: Session,
     output: Output,
-    teller: Teller,
+    notifier: Notifier,
     /// The task that tells how the session stands.
-    states: Option<AbortHandle>,
+    state_task: Option<AbortHandle>,
     /// All lines; the place of one is its number.
     history: Vec<String>,
     /// At a terminal, that Ctrl-C was pressed.
@@ -100,110 +100,123 @@ struct State {
 
 /// What comes after a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum LineOutcome {
     /// Another one; this one had this exit status.
-    Line(u8),
-    End,
+    Continue(u8),
+    Quit,
 }
 
-impl State {
-    fn new(settings: Settings, output: Output, teller: Teller) -> Self {
-        let session = Session::of_shell(settings.clone(), Watches::new(teller.clone()));
+impl Repl {
+    fn new(settings: Settings, output: Output, notifier: Notifier) -> Self {
+        let session = Session::for_shell(settings.clone(), Watches::new(notifier.clone()));
         Self {
             settings,
             session,
             output,
-            teller,
-            states: None,
+            notifier,
+            state_task: None,
             history: Vec::new(),
             interrupts: None,
         }
     }
 
     /// Does what somebody types at the terminal, until he has enough or a signal ends the shell.
-    async fn converse(
+    async fn run_interactive(
         mut self,
         events: mpsc::Receiver<Vec<u8>>,
-        stop: bool,
+        stop_on_error: bool,
     ) -> Result<u8, Failure> {
-        let unusable = |error: io::Error| {
-            let text = "the terminal cannot be used";
+        let to_failure = |error: io::Error| {
+            let message = "the terminal cannot be used";
             Failure::new(format!(
-                "{text}: {error}; write the lines to standard input"
+                "{message}: {error}; write the lines to standard input"
             ))
         };
-        let terminal = Terminal::take().map_err(unusable)?;
+        let terminal = TerminalGuard::new().map_err(to_failure)?;
         let editor = Editor::start(events)?;
-        self.interrupts = Some(signal(SignalKind::interrupt()).map_err(unusable)?);
-        let mut ended = signal(SignalKind::terminate()).map_err(unusable)?;
-        let mut hung_up = signal(SignalKind::hangup()).map_err(unusable)?;
-        self.output.print(&answer::Note(GREETING))?;
+        self.interrupts = Some(signal(SignalKind::interrupt()).map_err(to_failure)?);
+        let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
+        let mut sighup = signal(SignalKind::hangup()).map_err(to_failure)?;
+        self.output.print(&view::Note(GREETING))?;
         let status = tokio::select! {
-            status = self.take_typed(&editor, stop) => status,
-            _ = ended.recv() => Ok(BY_SIGNAL + 15),
-            _ = hung_up.recv() => Ok(BY_SIGNAL + 1),
+            status = self.read_eval_loop(&editor, stop_on_error) => status,
+            _ = sigterm.recv() => Ok(EXIT_SIGNAL_BASE + 15),
+            _ = sighup.recv() => Ok(EXIT_SIGNAL_BASE + 1),
         };
         drop(terminal);
-        self.end().await;
+        self.close_session().await;
         status
     }
 
-    async fn take_typed(&mut self, editor: &Editor, stop: bool) -> Result<u8, Failure> {
+    async fn read_eval_loop(
+        &mut self,
+        editor: &Editor,
+        stop_on_error: bool,
+    ) -> Result<u8, Failure> {
         loop {
-            let client = self.begin().await?;
-            let text = match editor.next(self.prompt(&client), client).await {
-                Typed::Line(text) => text,
-                Typed::Nothing => continue,
-                Typed::End => return Ok(0),
+            let client = self.ensure_session().await?;
+            let text = match editor.read_line(self.prompt(&client), client).await {
+                EditorInput::Line(text) => text,
+                EditorInput::Interrupted => continue,
+                EditorInput::Eof => return Ok(0),
             };
             // There are several if they were pasted.
             for line in text.lines() {
-                match self.take(line, |failure| failure).await {
-                    Next::Line(status) if stop && status != 0 => return Ok(status),
-                    Next::Line(_) => {}
-                    Next::End => return Ok(0),
+                match self.run_line(line, |failure| failure).await {
+                    LineOutcome::Continue(status) if stop_on_error && status != 0 => {
+                        return Ok(status);
+                    }
+                    LineOutcome::Continue(_) => {}
+                    LineOutcome::Quit => return Ok(0),
                 }
             }
         }
     }
 
     /// Does what the lines of standard input say, and returns the exit status of the first one that failed.
-    async fn follow(
+    async fn run_script(
         mut self,
         mut events: mpsc::Receiver<Vec<u8>>,
-        stop: bool,
+        stop_on_error: bool,
     ) -> Result<u8, Failure> {
-        let mut lines = Lines::of(None)?;
-        let (mut number, mut first) = (0, 0);
-        let told = async {
+        let mut lines = LineReader::open(None)?;
+        let (mut number, mut first_failure) = (0, 0);
+        let print_events = async {
             while let Some(event) = events.recv().await {
-                write(&event)?;
+                write_stdout(&event)?;
             }
             io::Result::Ok(())
         };
-        let done = async {
+        let run_lines = async {
             'lines: loop {
-                let batch = lines.next().await?;
+                let batch = lines.next_batch().await?;
                 if batch.is_empty() {
                     break;
                 }
                 for line in batch {
                     number += 1;
-                    let next = match str::from_utf8(&line) {
-                        Ok(text) => self.take(text, |failure| failure.at_line(number)).await,
+                    let outcome = match str::from_utf8(&line) {
+                        Ok(text) => self.run_line(text, |failure| failure.at_line(number)).await,
                         Err(_) => {
-                            let text = "the line is no UTF-8 text; --file takes data from a file";
-                            Next::Line(Failure::usage(text).at_line(number).report())
+                            let message =
+                                "the line is no UTF-8 text; --file takes data from a file";
+                            LineOutcome::Continue(Failure::usage(message).at_line(number).report())
                         }
                     };
                     // What the line has changed is told before the next one is done.
                     tokio::task::yield_now().await;
-                    let Next::Line(status) = next else {
+                    let LineOutcome::Continue(status) = outcome else {
                         break 'lines;
                     };
-                    first = if first == 0 { status } else { first };
+                    first_failure = if first_failure == 0 {
+                        status
+                    } else {
+                        first_failure
+                    };
                     // Without a server nothing behind can be done, and what could be later would lack what comes before it.
-                    if stop && status != 0 || [UNREACHABLE, UNREAD].contains(&status) {
+                    if stop_on_error && status != 0
+                        || [EXIT_UNREACHABLE, EXIT_BROKEN_PIPE].contains(&status)
+                    {
                         break 'lines;
                     }
                 }
@@ -214,55 +227,57 @@ impl State {
             {
                 drop(client.exists("/").await);
             }
-            self.end().await;
+            self.close_session().await;
             // With it nobody tells anything any more.
             drop(self);
-            Ok(first)
+            Ok(first_failure)
         };
-        let (told, done) = tokio::join!(told, done);
-        told?;
-        done
+        let (print_result, result) = tokio::join!(print_events, run_lines);
+        print_result?;
+        result
     }
 
     /// Begins a session if there is none, and tells how it stands from now on.
-    async fn begin(&mut self) -> Result<Client, Failure> {
+    async fn ensure_session(&mut self) -> Result<Client, Failure> {
         let mut client = self.session.client()?.clone();
         if let SessionState::AuthFailed | SessionState::Closed = client.state() {
             // It is of no further use. The next one has the credentials that the shell was started with. The end of this one is told first.
             tokio::task::yield_now().await;
-            self.end().await;
+            self.close_session().await;
             client = self.session.client()?.clone();
         }
-        if self.states.is_none() {
+        if self.state_task.is_none() {
             let mut states = client.state_changes();
             let connected = states.wait_for(SessionState::is_connected);
             // Without a connection the prompt says so.
-            let is_connected = tokio::time::timeout(CONNECTING, connected).await.is_ok();
-            let teller = self.teller.clone();
-            let told = tokio::task::spawn_local(async move {
+            let is_connected = tokio::time::timeout(INITIAL_CONNECT_WAIT, connected)
+                .await
+                .is_ok();
+            let notifier = self.notifier.clone();
+            let task = tokio::task::spawn_local(async move {
                 if !is_connected {
                     states.wait_for(SessionState::is_connected).await;
                 }
                 while let Some(state) = states.next().await {
-                    teller.tell(&answer::State(state)).await;
+                    notifier.notify(&view::SessionEvent(state)).await;
                 }
             });
-            self.states = Some(told.abort_handle());
+            self.state_task = Some(task.abort_handle());
         }
         Ok(client)
     }
 
     /// Ends the session, and what belongs to it.
-    async fn end(&mut self) {
-        if let Some(states) = self.states.take() {
-            states.abort();
+    async fn close_session(&mut self) {
+        if let Some(state_task) = self.state_task.take() {
+            state_task.abort();
         }
-        let next = Session::of_shell(self.settings.clone(), Watches::new(self.teller.clone()));
-        let ended = std::mem::replace(&mut self.session, next);
-        if let Some(watches) = ended.watches() {
+        let next = Session::for_shell(self.settings.clone(), Watches::new(self.notifier.clone()));
+        let previous = std::mem::replace(&mut self.session, next);
+        if let Some(watches) = previous.watches() {
             watches.clear();
         }
-        ended.close().await;
+        previous.close().await;
     }
 
     /// As that of `zkCli.sh`: the servers, the state of the session, and the number that the line will have.
@@ -281,62 +296,72 @@ impl State {
     }
 
     /// Does what a line says, and tells why if it fails.
-    async fn take(&mut self, text: &str, placed: impl FnOnce(Failure) -> Failure) -> Next {
-        let done = self.understand(text).await;
-        done.unwrap_or_else(|failure| {
-            Next::Line(placed(failure.on(&self.session).in_shell()).report())
+    async fn run_line(
+        &mut self,
+        text: &str,
+        add_location: impl FnOnce(Failure) -> Failure,
+    ) -> LineOutcome {
+        let result = self.eval(text).await;
+        result.unwrap_or_else(|failure| {
+            LineOutcome::Continue(
+                add_location(failure.with_chroot_hint(&self.session).for_shell()).report(),
+            )
         })
     }
 
-    async fn understand(&mut self, text: &str) -> Result<Next, Failure> {
+    async fn eval(&mut self, text: &str) -> Result<LineOutcome, Failure> {
         if line::is_empty(text) {
-            return Ok(Next::Line(0));
+            return Ok(LineOutcome::Continue(0));
         }
         let number = self.history.len();
         self.history.push(text.trim().to_owned());
-        let (mut said, mut output) = line::read(text, &self.output)?;
-        if let Line::Redo { number: earlier } = said {
-            let again = self.history[..number].get(earlier);
-            let again = again.ok_or_else(|| {
+        let (mut parsed, mut output) = line::parse(text, &self.output)?;
+        if let Line::Redo { number: earlier } = parsed {
+            let earlier_line = self.history[..number].get(earlier);
+            let earlier_line = earlier_line.ok_or_else(|| {
                 Failure::usage(format!("there is no line {earlier}; history lists them"))
             })?;
-            let again = again.clone();
-            self.history[number].clone_from(&again);
-            (said, output) = line::read(&again, &self.output)?;
+            let earlier_line = earlier_line.clone();
+            self.history[number].clone_from(&earlier_line);
+            (parsed, output) = line::parse(&earlier_line, &self.output)?;
         }
-        let status = match said {
+        let status = match parsed {
             // It was read as this one before, and failed.
             Line::Redo { .. } => {
                 return Err(Failure::usage("that line is a redo, and says nothing else"));
             }
-            Line::Quit => return Ok(Next::End),
-            Line::Command(command) => self.run(command, number, &mut output).await?,
+            Line::Quit => return Ok(LineOutcome::Quit),
+            Line::Command(command) => self.run_command(command, number, &mut output).await?,
             Line::Connect { servers } => {
                 self.connect(servers).await?;
                 0
             }
             Line::Close => {
-                self.end().await;
+                self.close_session().await;
                 0
             }
             Line::History => {
-                let first = self.history.len().saturating_sub(SHOWN);
+                let first = self.history.len().saturating_sub(HISTORY_LINES_SHOWN);
                 let lines = self.history[first..].iter();
-                let lines: &Vec<_> = &lines.map(|text| line::redacted(text)).collect();
-                output.print(&answer::History { first, lines })?;
+                let lines: &Vec<_> = &lines.map(|text| line::redact(text)).collect();
+                output.print(&view::History { first, lines })?;
                 0
             }
             Line::PrintWatches { state: None } => {
-                let state = if self.teller.is_on.get() { "on" } else { "off" };
-                output.print(&answer::Note(&format!("printwatches is {state}")))?;
+                let state = if self.notifier.is_enabled.get() {
+                    "on"
+                } else {
+                    "off"
+                };
+                output.print(&view::Note(&format!("printwatches is {state}")))?;
                 0
             }
             Line::PrintWatches { state: Some(state) } => {
-                self.teller.is_on.set(state == Switch::On);
+                self.notifier.is_enabled.set(state == Switch::On);
                 0
             }
         };
-        Ok(Next::Line(status))
+        Ok(LineOutcome::Continue(status))
     }
 
     /// Credentials do not go to other servers: they were meant for those that there were.
@@ -349,79 +374,83 @@ impl State {
         // Wrong ones leave the session as it is.
         Session::new(settings.clone()).hosts()?;
         self.settings = settings;
-        self.end().await;
+        self.close_session().await;
         Ok(())
     }
 
-    async fn run(
+    async fn run_command(
         &mut self,
         command: Command,
         number: usize,
         output: &mut Output,
     ) -> Result<u8, Failure> {
-        match command.needs() {
-            Needs::Output => {}
-            Needs::Input if self.interrupts.is_none() => {
-                let text = "this line reads standard input, which is the script; name a file, or a command behind --";
-                return Err(Failure::usage(text));
+        match command.terminal_use() {
+            TerminalUse::OutputOnly => {}
+            TerminalUse::Stdin if self.interrupts.is_none() => {
+                let message = "this line reads standard input, which is the script; name a file, or a command behind --";
+                return Err(Failure::usage(message));
             }
-            Needs::Input | Needs::Signals => return self.run_apart(number, output).await,
+            TerminalUse::Stdin | TerminalUse::Signals => {
+                return self.run_in_subprocess(number, output).await;
+            }
         }
-        self.begin().await?;
-        let done = command.run(&self.session, output);
+        self.ensure_session().await?;
+        let running = command.run(&self.session, output);
         let Some(interrupts) = &mut self.interrupts else {
-            return done.await;
+            return running.await;
         };
         // Those that came before are not meant.
         while interrupts.recv().now_or_never().is_some() {}
         tokio::select! {
             biased;
-            done = done => done,
+            result = running => result,
             _ = interrupts.recv() => {
                 // Behind the ^C that the terminal shows.
-                write(b"\n")?;
-                Ok(INTERRUPTED)
+                write_stdout(b"\n")?;
+                Ok(EXIT_INTERRUPTED)
             }
         }
     }
 
     /// Runs a line as a `zk` of its own, and returns its exit status.
-    async fn run_apart(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
+    async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
         let settings = self.session.settings();
         let credentials: Vec<_> = settings
             .auth
             .iter()
             .map(|(scheme, auth)| format!("{scheme}:{}", auth.expose_secret()))
             .collect();
-        let unstarted = |error| {
+        let spawn_failure = |error| {
             Failure::new(format!(
                 "zk cannot be started again for this line: {error}; write it outside of the shell"
             ))
         };
-        let mut process = Process::new(std::env::current_exe().map_err(unstarted)?);
+        let mut process = Process::new(std::env::current_exe().map_err(spawn_failure)?);
         process
             .env("ZK_SERVERS", settings.servers.unwrap_or_default())
             // Other users can see the command line.
             .env("ZK_AUTH", credentials.join("\n"))
-            .args(output.options())
+            .args(output.to_args())
             .arg(format!(
                 "--session-timeout={}ms",
-                settings.timeout.as_millis()
+                settings.session_timeout.as_millis()
             ))
             .args(settings.read_only.then_some("--read-only"))
-            .args(words::split(&self.history[number]).map_err(Failure::usage)?);
+            .args(tokenizer::split(&self.history[number]).map_err(Failure::usage)?);
         if self.interrupts.is_none() {
             process.stdin(Stdio::null());
         }
-        let ended = process.status().await.map_err(unstarted)?;
-        let by_signal = ended.signal().map(|signal| i32::from(BY_SIGNAL) + signal);
-        let status = ended.code().or(by_signal).unwrap_or_default();
-        Ok(u8::try_from(status).unwrap_or(FAILED))
+        let exit = process.status().await.map_err(spawn_failure)?;
+        let by_signal = exit
+            .signal()
+            .map(|signal| i32::from(EXIT_SIGNAL_BASE) + signal);
+        let status = exit.code().or(by_signal).unwrap_or_default();
+        Ok(u8::try_from(status).unwrap_or(EXIT_FAILURE))
     }
 }
 
 /// Writes an event, or a line end, between the answers.
-fn write(text: &[u8]) -> io::Result<()> {
+fn write_stdout(text: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text)?;
     out.flush()

@@ -1,7 +1,7 @@
 //! Barriers: who waits for whom, and when.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
 use crate::support::{Fixture, Running};
 
@@ -135,7 +135,7 @@ async fn java_programs_are_members_of_a_double_barrier() {
     let recipe = Recipe::DoubleBarrier(2);
     let mut ours = member(&world);
     theirs
-        .acquire(recipe, "/a", PATIENCE)
+        .acquire(recipe, "/a", WAIT_TIMEOUT)
         .await
         .expect("both are there");
     assert_ne!(ours.line(), "");

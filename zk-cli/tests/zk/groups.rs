@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use testkit::curator::{Curator, Recipe};
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::PATIENCE;
+use testkit::wait::WAIT_TIMEOUT;
 
 use crate::support::{Fixture, Running, zk};
 
@@ -85,7 +85,7 @@ async fn java_programs_are_in_the_same_group() {
     let theirs = curator.connect(world.addr).await;
     let member = Recipe::GroupMember;
     theirs
-        .acquire(member, "/a", PATIENCE)
+        .acquire(member, "/a", WAIT_TIMEOUT)
         .await
         .expect("joined");
     let mut watch = world.running(&["group", "/a", "members", "--watch"]);
@@ -103,7 +103,7 @@ async fn java_programs_are_in_the_same_group() {
         let address = line.rsplit('\t').next().unwrap();
         assert!(address.parse::<std::net::IpAddr>().is_ok(), "{line}");
     }
-    testkit::wait::eventually("Curator sees both", PATIENCE, async || {
+    testkit::wait::eventually("Curator sees both", WAIT_TIMEOUT, async || {
         let ids = theirs.participants(member, "/a").await;
         (ids.len() == 2 && ids.iter().any(|id| id == "ours")).then_some(())
     })
@@ -174,14 +174,14 @@ async fn a_command_outlives_the_session_of_its_persistent_node() {
     assert_eq!(node.error_line(), "present /a");
     let hold = |held| {
         for direction in [Direction::ToServer, Direction::ToClient] {
-            proxy.hold(direction, held);
+            proxy.stall(direction, held);
         }
     };
     hold(true);
     assert_eq!(node.error_line(), "suspended /a");
     assert_eq!(node.error_line(), "absent /a");
     hold(false);
-    proxy.cut();
+    proxy.disconnect_all();
     assert_eq!(node.error_line(), "present /a");
     node.write(b"on\n");
     let ran = node.ended();

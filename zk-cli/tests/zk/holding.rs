@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, InterProcessReadWriteLock};
 
@@ -163,9 +163,9 @@ async fn a_command_is_over_before_somebody_else_has_the_lock() {
     let other = InterProcessMutex::new(&other, "/a").unwrap();
     let mut waiting = other.enter().await.unwrap();
     assert_eq!(waiting.position(), 1);
-    proxy.hold(Direction::ToServer, true);
-    proxy.hold(Direction::ToClient, true);
-    let guard = tokio::time::timeout(PATIENCE, waiting.turn())
+    proxy.stall(Direction::ToServer, true);
+    proxy.stall(Direction::ToClient, true);
+    let guard = tokio::time::timeout(WAIT_TIMEOUT, waiting.wait())
         .await
         .unwrap()
         .unwrap();
@@ -195,7 +195,7 @@ async fn a_short_loss_of_the_connection_does_not_disturb_the_command() {
     let mut holder = Running::start(zk(proxy.addr(), &words));
     assert_eq!(holder.line(), "ready");
     let connections = proxy.accepted();
-    proxy.cut();
+    proxy.disconnect_all();
     wait_until("it is connected again", || proxy.accepted() > connections);
     holder.write(b"done\n");
     let ran = holder.ended();

@@ -1,7 +1,7 @@
 //! Commands that take part in the election of a leader, also beside Java programs.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
 use crate::support::{Fixture, Running};
 
@@ -245,7 +245,7 @@ async fn java_programs_take_part() {
     for &(command, recipe, other) in &BESIDE_JAVA {
         let world = Fixture::start();
         let theirs = curator.connect(world.addr).await;
-        let held = theirs.acquire(recipe, "/a", PATIENCE).await;
+        let held = theirs.acquire(recipe, "/a", WAIT_TIMEOUT).await;
         let last = held.expect("nobody else leads").czxid.unsigned_abs();
         let observed = world.text(&["leader", "/a"]);
         assert_eq!(leads(observed.trim_end(), theirs.name()), last);
@@ -260,7 +260,7 @@ async fn java_programs_take_part() {
         let refused = world.zk(&[other, "/a", "--id", "other", "--", "true"]);
         assert_eq!(refused.status, 75, "{}", refused.err);
 
-        let (led, ()) = tokio::join!(theirs.acquire(recipe, "/a", PATIENCE), async {
+        let (led, ()) = tokio::join!(theirs.acquire(recipe, "/a", WAIT_TIMEOUT), async {
             tokio::task::block_in_place(|| {
                 until_queued(&world, 2);
                 ours.end_input();

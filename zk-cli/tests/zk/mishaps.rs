@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use testkit::ports::lasting_port;
+use testkit::ports::reserve_loopback_port;
 use testkit::wait::wait_until;
 
 use crate::support::{Fixture, Running, acquired, is_running, zk};
@@ -47,7 +47,7 @@ fn an_error_that_nobody_reads_keeps_its_status() {
 
 #[test]
 fn servers_that_nobody_reaches_have_a_status_of_their_own_and_no_more_time_than_others() {
-    let nobody = lasting_port().unwrap();
+    let nobody = reserve_loopback_port().unwrap();
     let start = |limit: &[&str]| {
         let words = [&["lock", "/a"], limit, &["--", "true"]].concat();
         Running::start(zk(nobody, &words))

@@ -223,7 +223,7 @@ fn a_watch_says_when_it_may_have_missed_something() {
     let mut watch = world.running(&["watch", "/a"]);
     assert_eq!(watch.line(), "watching /a");
     world.target.kill().unwrap();
-    world.target.start_again().unwrap();
+    world.target.restart().unwrap();
     assert_eq!(watch.line(), "gap /a");
     world.text(&["create", "/a"]);
     assert_eq!(watch.line(), "created /a");

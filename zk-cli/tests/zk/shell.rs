@@ -74,7 +74,7 @@ fn events_are_told_above_the_line_that_is_typed() {
 
     world.target.kill().unwrap();
     terminal.shows("suspended session=0x");
-    world.target.start_again().unwrap();
+    world.target.restart().unwrap();
     terminal.shows("\nconnected session=0x");
     terminal.press("removewatches /app\rremovewatches /app\r");
     terminal.shows("zk: /app: this shell has no such watch there");
@@ -246,7 +246,7 @@ fn a_script_can_end_at_the_first_line_that_fails() {
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn scripts_leave_the_same_nodes_as_zkcli() {
-    let distribution = Distribution::chosen().unwrap();
+    let distribution = Distribution::from_env().unwrap();
     // Without those whose version differs from server to server, and in words that both shells have.
     let script = "create /app \"hello world\" world:anyone:cdrwa\nset /app {\"x\":1}\ncreate /app/a 'it is \"q\"'\ncreate /app/b\n\
                   set /app/b \"\"\ncreate -s /app/n- x\ncreate /app/gone\ndelete /app/gone 0\ncreate -e /app/mine\n\
@@ -403,7 +403,7 @@ fn a_script_ends_where_nothing_more_can_be_done() {
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn every_command_of_zkcli_is_there_with_its_options() {
-    let distribution = Distribution::chosen().unwrap();
+    let distribution = Distribution::from_env().unwrap();
     let world = Fixture::start();
     let mut process = distribution.shell(world.addr);
     let process = process

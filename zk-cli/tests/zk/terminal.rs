@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Condvar, Mutex};
 
 use nix::pty::{Winsize, openpty};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use vt100::Parser;
 
 const ROWS: NonZero<u16> = NonZero::new(40).expect("it is not 0");
@@ -90,13 +90,13 @@ impl Terminal {
         let shown = screen.lock().expect("no panic");
         let differs = |screen: &mut Parser| !is_so(&screen.screen().contents());
         let (shown, waited) = drawn
-            .wait_timeout_while(shown, PATIENCE, differs)
+            .wait_timeout_while(shown, WAIT_TIMEOUT, differs)
             .expect("no panic");
         let seen = shown.screen().contents();
         drop(shown);
         assert!(
             !waited.timed_out(),
-            "not within {PATIENCE:?}: {what}:\n{seen}"
+            "not within {WAIT_TIMEOUT:?}: {what}:\n{seen}"
         );
     }
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use testkit::apache::Distribution;
 use testkit::options::Options;
-use testkit::ports::lasting_port;
+use testkit::ports::reserve_loopback_port;
 use testkit::process::Server;
-use testkit::tls::{Certificates, TlsFront};
+use testkit::tls::{Certificates, TlsProxy};
 
 use crate::support::{Fixture, Ran, Running, zk};
 
@@ -16,7 +16,7 @@ use crate::support::{Fixture, Ran, Running, zk};
 fn configuration(certificates: &Certificates, more: &str) -> (TempDir, PathBuf) {
     let directory = TempDir::new().expect("a directory");
     let file = directory.path().join("client.properties");
-    let (key, trust) = (certificates.client(), certificates.authority());
+    let (key, trust) = (certificates.client(), certificates.ca());
     let text = format!(
         "zookeeper.client.secure=true\n\
          zookeeper.clientCnxnSocket=org.apache.zookeeper.ClientCnxnSocketNetty\n\
@@ -43,7 +43,7 @@ fn run(server: SocketAddr, file: &Path, words: &[&str]) -> Ran {
 async fn sessions_and_words_go_through_tls() {
     let certificates = Certificates::generate();
     let world = Fixture::start();
-    let front = TlsFront::start(&certificates, &certificates.server(), world.addr).await;
+    let front = TlsProxy::start(&certificates, &certificates.server(), world.addr).await;
     let (_kept, file) = configuration(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
     let said = |words: &[&str]| {
         let ran = run(front.addr(), &file, words);
@@ -88,8 +88,8 @@ async fn who_proves_nothing_is_not_trusted() {
     let (certificates, strangers) = (Certificates::generate(), Certificates::generate());
     let world = Fixture::start();
     world.text(&["create", "/a", "one"]);
-    let elsewhere = certificates.server_elsewhere();
-    let front = TlsFront::start(&certificates, &elsewhere, world.addr).await;
+    let elsewhere = certificates.server_wrong_host();
+    let front = TlsProxy::start(&certificates, &elsewhere, world.addr).await;
     let any = "zookeeper.ssl.hostnameVerification=false\n";
     let anonymous = format!("{any}zookeeper.ssl.keyStore.location=\n");
     let unwanted = "the server refuses the certificate of this client, or wants one";
@@ -119,8 +119,8 @@ async fn who_proves_nothing_is_not_trusted() {
     let (_kept, file) = configuration(&certificates, any);
     assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
     // One that is trusted itself needs no authority, though it is that of one.
-    let authority = certificates.authority_as_server();
-    let front = TlsFront::start(&certificates, &authority, world.addr).await;
+    let authority = certificates.ca_as_server();
+    let front = TlsProxy::start(&certificates, &authority, world.addr).await;
     let (_kept, file) = configuration(&certificates, any);
     assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
 }
@@ -131,16 +131,16 @@ async fn a_trusted_server_is_no_authority() {
     let certificates = Certificates::generate();
     let world = Fixture::start();
     world.text(&["create", "/a", "one"]);
-    let elsewhere = certificates.server_elsewhere();
+    let elsewhere = certificates.server_wrong_host();
     let trust = format!(
         "zookeeper.ssl.trustStore.location={}\nzookeeper.ssl.hostnameVerification=false\n",
         elsewhere.display()
     );
     let (_kept, file) = configuration(&certificates, &trust);
-    let front = TlsFront::start(&certificates, &elsewhere, world.addr).await;
+    let front = TlsProxy::start(&certificates, &elsewhere, world.addr).await;
     assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
     let forged = certificates.server_forged();
-    let front = TlsFront::start(&certificates, &forged, world.addr).await;
+    let front = TlsProxy::start(&certificates, &forged, world.addr).await;
     let ran = run(front.addr(), &file, &["word", "srvr"]);
     assert_eq!(ran.status, 1);
     assert!(ran.err.contains("UnknownIssuer"), "{}", ran.err);
@@ -151,7 +151,7 @@ async fn a_trusted_server_is_no_authority() {
 async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
     let (certificates, world) = (Certificates::generate(), Fixture::start());
     let own = certificates.server_without_ip();
-    let front = TlsFront::start(&certificates, &own, world.addr).await;
+    let front = TlsProxy::start(&certificates, &own, world.addr).await;
     let (_kept, file) = configuration(&certificates, "");
     let ran = run(front.addr(), &file, &["word", "srvr"]);
     assert_eq!(ran.status, 1);
@@ -164,8 +164,8 @@ async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
     let (certificates, world) = (Certificates::generate(), Fixture::start());
-    let own = certificates.server_elsewhere();
-    let front = TlsFront::start(&certificates, &own, world.addr).await;
+    let own = certificates.server_wrong_host();
+    let front = TlsProxy::start(&certificates, &own, world.addr).await;
     for value in [true, false] {
         let line = format!("zookeeper.fips-mode={value}\n");
         let (_kept, file) = configuration(&certificates, &line);
@@ -178,10 +178,10 @@ async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
 #[test]
 fn lines_without_an_effect_are_refused() {
     let certificates = Certificates::generate();
-    let nobody = lasting_port().unwrap();
+    let nobody = reserve_loopback_port().unwrap();
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("client.properties");
-    let trust = certificates.authority();
+    let trust = certificates.ca();
     let trust = format!("zookeeper.ssl.trustStore.location={}", trust.display());
     // There is no key in it.
     let encrypted = trust.replace("trustStore", "keyStore");
@@ -241,11 +241,11 @@ fn lines_without_an_effect_are_refused() {
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
-    let apache = Distribution::chosen().unwrap().program();
+    let apache = Distribution::from_env().unwrap().program();
     let certificates = Certificates::generate();
     let directory = TempDir::new().unwrap();
-    let secure = lasting_port().unwrap();
-    let (key, trust) = (certificates.server(), certificates.authority());
+    let secure = reserve_loopback_port().unwrap();
+    let (key, trust) = (certificates.server(), certificates.ca());
     let options = Options::default()
         .set("secureClientPort", secure.port())
         .set(
@@ -294,11 +294,11 @@ async fn keys_from_keytool_authenticate_the_client() {
         );
         let mut command = std::process::Command::new("sh");
         command.args(["-ec", &script]).current_dir(directory.path());
-        command.args([certificates.authority_as_server(), certificates.client()]);
+        command.args([certificates.ca_as_server(), certificates.client()]);
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
 
-        let front = TlsFront::start(&certificates, &certificates.server(), world.addr).await;
+        let front = TlsProxy::start(&certificates, &certificates.server(), world.addr).await;
         let get = |key_store: &str| {
             let key_store = directory.path().join(key_store);
             let line = format!("zookeeper.ssl.keyStore.location={}", key_store.display());

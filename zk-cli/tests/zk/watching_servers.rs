@@ -73,7 +73,7 @@ fn a_server_that_is_down_is_shown_until_it_is_back() {
     terminal.becomes("the server is down", |screen| {
         row(screen).contains(" down ") && screen.contains("does not answer: ")
     });
-    world.target.start_again().unwrap();
+    world.target.restart().unwrap();
     terminal.becomes("the server is up again", |screen| {
         // In place: there is one table.
         is_up(screen) && screen.matches("server ").count() == 1

@@ -293,7 +293,7 @@ async fn an_item_goes_to_others_when_no_server_answers_its_taker() {
     let words = ["queue", "/a", "take", "--session-timeout", "3s"];
     let mut taker = printing(Running::start(zk(proxy.addr(), &words)));
     for direction in [Direction::ToServer, Direction::ToClient] {
-        proxy.hold(direction, true);
+        proxy.stall(direction, true);
     }
     wait_until("it gives up", || taker.has_ended());
     let ran = taker.ended();
@@ -313,7 +313,7 @@ async fn signal_during_the_delete_of_a_simple_item_does_not_lose_it() {
     let world = Fixture::start();
     let proxy = Proxy::start(world.addr).await.unwrap();
     world.text(&["queue", "/a", "--kind", "simple", "put", "one"]);
-    proxy.hold_at_request(&[OpCode::MULTI]);
+    proxy.stall_at_request(&[OpCode::MULTI]);
     let take = ["queue", "/a", "--kind", "simple", "take"];
     let taker = Running::start(zk(proxy.addr(), &take));
     wait_until("the delete", || proxy.requests().contains(&OpCode::MULTI));

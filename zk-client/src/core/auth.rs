@@ -16,14 +16,14 @@ struct Credential<S> {
     scheme: String,
     auth: Secret,
     /// Who waits for the first answer. Stays over lost connections: credentials are sent again anyway.
-    waiting: Vec<S>,
+    waiters: Vec<S>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Credentials<S> {
-    all: Vec<Credential<S>>,
+    entries: Vec<Credential<S>>,
     /// Sent on this connection and not answered, as indices.
-    unanswered: VecDeque<usize>,
+    in_flight: VecDeque<usize>,
 }
 
 /// How long the frame is that carries these.
@@ -34,14 +34,14 @@ pub(crate) fn frame_bytes(scheme: &str, auth: &Secret) -> usize {
 
 impl<S> Credentials<S> {
     pub(crate) fn new(initial: Vec<(String, Secret)>) -> Self {
-        let all = initial.into_iter().map(|(scheme, auth)| Credential {
+        let entries = initial.into_iter().map(|(scheme, auth)| Credential {
             scheme,
             auth,
-            waiting: Vec::new(),
+            waiters: Vec::new(),
         });
         Self {
-            all: all.collect(),
-            unanswered: VecDeque::new(),
+            entries: entries.collect(),
+            in_flight: VecDeque::new(),
         }
     }
 
@@ -53,34 +53,34 @@ impl<S> Credentials<S> {
         slot: S,
         out: Option<&mut BytesMut>,
     ) {
-        let known = self
-            .all
+        let existing = self
+            .entries
             .iter()
-            .position(|known| known.scheme == scheme && known.auth == auth);
-        let index = known.unwrap_or_else(|| {
-            self.all.push(Credential {
+            .position(|credential| credential.scheme == scheme && credential.auth == auth);
+        let index = existing.unwrap_or_else(|| {
+            self.entries.push(Credential {
                 scheme,
                 auth,
-                waiting: Vec::new(),
+                waiters: Vec::new(),
             });
-            self.all.len() - 1
+            self.entries.len() - 1
         });
-        self.all[index].waiting.push(slot);
+        self.entries[index].waiters.push(slot);
         if let Some(out) = out {
-            self.put(index, out);
+            self.write_packet(index, out);
         }
     }
 
     /// A new connection: all of them, in the order in which they were added.
     pub(crate) fn replay(&mut self, out: &mut BytesMut) {
-        self.connection_lost();
-        for index in 0..self.all.len() {
-            self.put(index, out);
+        self.on_connection_lost();
+        for index in 0..self.entries.len() {
+            self.write_packet(index, out);
         }
     }
 
-    fn put(&mut self, index: usize, out: &mut BytesMut) {
-        let credential = &self.all[index];
+    fn write_packet(&mut self, index: usize, out: &mut BytesMut) {
+        let credential = &self.entries[index];
         let mark = begin_frame(out);
         RequestHeader {
             xid: Xid::AUTH,
@@ -94,36 +94,38 @@ impl<S> Credentials<S> {
         }
         .encode(out);
         end_frame(out, mark);
-        self.unanswered.push_back(index);
+        self.in_flight.push_back(index);
     }
 
     /// The oldest unanswered credentials were answered: their scheme, and who waited for that. `None` if none were sent.
-    pub(crate) fn answered(&mut self) -> Option<(&str, Vec<S>)> {
-        let index = self.unanswered.pop_front()?;
-        let answered = &mut self.all[index];
-        Some((&answered.scheme, std::mem::take(&mut answered.waiting)))
+    pub(crate) fn on_reply(&mut self) -> Option<(&str, Vec<S>)> {
+        let index = self.in_flight.pop_front()?;
+        let credential = &mut self.entries[index];
+        Some((&credential.scheme, std::mem::take(&mut credential.waiters)))
     }
 
     /// How many are sent on this connection and not answered.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.unanswered.len()
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
     /// The connection is gone, and with it all answers.
-    pub(crate) fn connection_lost(&mut self) {
-        self.unanswered.clear();
+    pub(crate) fn on_connection_lost(&mut self) {
+        self.in_flight.clear();
     }
 
     /// Whether somebody waits.
-    pub(crate) fn has_waiting(&self) -> bool {
-        self.all.iter().any(|known| !known.waiting.is_empty())
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.entries
+            .iter()
+            .any(|credential| !credential.waiters.is_empty())
     }
 
     /// Everybody who waits, to be told of a failure.
-    pub(crate) fn take_waiting(&mut self) -> Vec<S> {
-        self.all
+    pub(crate) fn take_waiters(&mut self) -> Vec<S> {
+        self.entries
             .iter_mut()
-            .flat_map(|credential| std::mem::take(&mut credential.waiting))
+            .flat_map(|credential| std::mem::take(&mut credential.waiters))
             .collect()
     }
 }

@@ -77,11 +77,11 @@ pub(crate) struct Submission<'a> {
     pub(crate) body: Cow<'a, [u8]>,
     pub(crate) watch: Option<WatchKind>,
     /// The only session in which it may be sent; any if none is given.
-    pub(crate) only_in: Option<SessionId>,
+    pub(crate) pinned_session: Option<SessionId>,
 }
 
 /// Whether a request may change something at the server. One that cannot may be sent again whatever became of it.
-pub(crate) fn may_change(op: OpCode) -> bool {
+pub(crate) fn is_write(op: OpCode) -> bool {
     !matches!(
         op,
         OpCode::EXISTS
@@ -101,7 +101,7 @@ pub(crate) fn may_change(op: OpCode) -> bool {
 
 /// An answer that is no error: the code is OK, or NO_NODE for an exists with a watch.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Answer {
+pub(crate) struct ServerReply {
     pub(crate) zxid: Zxid,
     pub(crate) xid: Xid,
     pub(crate) session: SessionId,
@@ -134,19 +134,19 @@ pub(crate) enum Input<'a, S> {
     /// What [`Output::Probe`] found: this host takes writes.
     Probed { host: usize, writable: bool },
     /// The ensemble has these hosts from now on; at least one. A probe that is out is void.
-    Hosts(Vec<String>),
+    UpdateHosts(Vec<String>),
     /// Whether anything relies on the safety deadline, and so needs quorum heartbeats.
     Holding(bool),
     /// End the session at the server, after what was sent.
     Close,
     /// The last handle is gone.
-    LetGo,
+    HandlesDropped,
     /// Others were told, by the clock, that the session is over.
-    DeclaredOver,
+    DeclaredExpired,
     /// The driver is about to end, and no time passes any more.
-    Leaving,
+    ShuttingDown,
     /// The driver ends, and does nothing more.
-    Gone,
+    DriverDropped,
     /// Only time has passed.
     Tick,
 }
@@ -155,18 +155,18 @@ pub(crate) enum Input<'a, S> {
 #[derive(Debug)]
 pub(crate) enum Output<S> {
     /// Open a transport to the host of this number, within so many milliseconds.
-    Connect { host: usize, allowed_ms: u64 },
-    /// Drop the transport, or the attempt to open one; forget what was received and not yet sent. With `lost` set
+    Connect { host: usize, timeout_ms: u64 },
+    /// Drop the transport, or the attempt to open one; forget what was received and not yet sent. With `writes_lost` set
     /// requests went with it on whose effect later ones may rely, or the client is over: what was submitted before this
     /// moment must not be sent after them.
-    Disconnect { lost: bool },
+    Disconnect { writes_lost: bool },
     /// Those who waited for a connection are told that there is none: what was submitted before this moment must not be
     /// sent after them.
-    Overdue,
+    ConnectionTimedOut,
     /// Ask this host whether it is read-only (`isro`).
     Probe { host: usize },
     /// Answer a request.
-    Reply(S, Result<Answer, Error>),
+    Reply(S, Result<ServerReply, Error>),
     /// Tell a watch; with `last` set it will not be told more.
     Event {
         watcher: WatcherId,
@@ -176,5 +176,5 @@ pub(crate) enum Output<S> {
     /// The state changed.
     State(SessionState),
     /// Nothing will follow. `confirmed`: a server has closed the session.
-    Over { confirmed: bool },
+    Terminated { confirmed: bool },
 }

@@ -15,7 +15,7 @@ pub(crate) struct Session {
 
 /// What a server said to a connect request.
 #[derive(Debug)]
-pub(crate) enum Welcome {
+pub(crate) enum HandshakeResult {
     /// The session is attached here.
     Attached {
         session: Session,
@@ -27,10 +27,10 @@ pub(crate) enum Welcome {
 }
 
 /// An answer to a connect request has some forty bytes; whoever announces more is no ZooKeeper server.
-pub(crate) const FRAMES: FrameDecoder = FrameDecoder::new(1024);
+pub(crate) const FRAME_DECODER: FrameDecoder = FrameDecoder::new(1024);
 
 /// What speaks, where these bytes are no frame of a ZooKeeper server.
-pub(crate) fn stranger(bytes: &[u8]) -> &'static str {
+pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     match bytes {
         // An alert: what a client's plain bytes are to it.
         [0x15, 0x03, ..] => "no ZooKeeper handshake, but TLS: this port wants it",
@@ -40,17 +40,17 @@ pub(crate) fn stranger(bytes: &[u8]) -> &'static str {
 }
 
 /// Asks for `session`, or for a new one.
-pub(crate) fn put_request(
+pub(crate) fn write_request(
     out: &mut BytesMut,
     session: Option<&Session>,
-    seen: Zxid,
+    last_zxid_seen: Zxid,
     timeout_ms: i32,
     allow_read_only: bool,
 ) {
     let mark = begin_frame(out);
     ConnectRequest {
         protocol_version: 0,
-        last_zxid_seen: seen,
+        last_zxid_seen: last_zxid_seen,
         timeout: timeout_ms,
         session_id: session.map_or(SessionId(0), |session| session.id),
         passwd: session.map_or_else(Password::zero, |session| session.password.clone()),
@@ -60,17 +60,17 @@ pub(crate) fn put_request(
     end_frame(out, mark);
 }
 
-pub(crate) fn read_response(frame: &Bytes) -> Result<Welcome, DecodeError> {
+pub(crate) fn read_response(frame: &Bytes) -> Result<HandshakeResult, DecodeError> {
     let response = ConnectResponse::decode(&mut Reader::new(frame, "ConnectResponse"))?;
     // Servers before 3.4 do not send the byte.
     let read_only = response.read_only.unwrap_or(false);
     let timeout_ms = match u64::try_from(response.timeout) {
-        Ok(0) | Err(_) => return Ok(Welcome::Expired { read_only }),
+        Ok(0) | Err(_) => return Ok(HandshakeResult::Expired { read_only }),
         Ok(timeout_ms) => timeout_ms,
     };
     // A copy: the frame's memory must not live as long as the session.
     let password = Bytes::copy_from_slice(response.passwd.as_bytes());
-    Ok(Welcome::Attached {
+    Ok(HandshakeResult::Attached {
         session: Session {
             id: response.session_id,
             password: password.into(),

@@ -6,34 +6,37 @@ use crate::session::SessionState;
 
 impl<S: ReplyTo> SessionCore<S> {
     pub(super) fn check_invariants(&self) {
-        let is_live = matches!(self.phase, Phase::Live { .. });
-        let is_over = matches!(self.phase, Phase::Over);
+        let is_connected = matches!(self.phase, Phase::Connected { .. });
+        let is_terminated = matches!(self.phase, Phase::Terminated);
         assert!(
-            is_live || self.requests.in_flight() == 0,
+            is_connected || self.requests.in_flight() == 0,
             "a request is on a connection that is gone"
         );
         assert!(
-            !is_live || self.session.is_some(),
+            !is_connected || self.session.is_some(),
             "a connection is attached to no session"
         );
         assert!(
-            !is_over || (self.session.is_none() && !self.requests.has_unsent()),
+            !is_terminated || (self.session.is_none() && !self.requests.has_unsent()),
             "the client is over, and somebody still waits"
         );
         assert!(
-            is_live || is_over || !self.requests.has_unsent() || self.waiting_since.is_some(),
+            is_connected
+                || is_terminated
+                || !self.requests.has_unsent()
+                || self.waiting_since.is_some(),
             "a request waits for a connection, and nothing ends its wait"
         );
         assert!(
-            self.closing.is_none() || self.state == SessionState::Closed,
+            self.close_deadline.is_none() || self.state == SessionState::Closed,
             "the session is being closed, and its owners do not know"
         );
         assert!(
-            !self.state.is_connected() || is_live,
+            !self.state.is_connected() || is_connected,
             "the client says that it is connected, and is not"
         );
         assert!(
-            self.next_deadline().is_some() != is_over,
+            self.next_deadline().is_some() != is_terminated,
             "nothing would wake the core again, or something wakes it for nothing"
         );
     }

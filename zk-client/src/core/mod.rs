@@ -13,16 +13,16 @@
 //! | `quorum` | the safety deadline, and the heartbeats that extend it |
 //! | `watches` | who is told of an event, what is set again, what is removed |
 //! | `reconnect` | which host next, and when |
-//! | `moving` | whether a new list of hosts moves this client, and how |
+//! | `rebalance` | whether a new list of hosts moves this client, and how |
 //! | `attempts` | what became of each host's last attempt, in words |
 //! | `auth` | credentials to send again |
 //! | `frames` | what a frame from a server means |
 //! | `sending` | what is sent, and what has to wait |
-//! | `lengths` | how long frames may be, each way |
-//! | `hangup` | why a server may have hung up without a word |
-//! | `end` | what ends a connection, a session or the client, and what that does to everything else |
-//! | `patience` | how long requests wait for a connection |
-//! | `standstill` | whether the task that drives the core ran in time |
+//! | `frame_limits` | how long frames may be, each way |
+//! | `disconnect_hint` | why a server may have hung up without a word |
+//! | `deadline` | what ends a connection, a session or the client, and what that does to everything else |
+//! | `connection_deadline` | how long requests wait for a connection |
+//! | `stall` | whether the task that drives the core ran in time |
 //! | `invariants` | what holds between two inputs |
 //! | here | the phases, and what goes from one to the next |
 //!
@@ -36,21 +36,21 @@
 
 mod attempts;
 mod auth;
-mod end;
+mod connection_timeout;
+mod disconnect_hint;
 mod event;
+mod frame_limits;
 mod frames;
 mod handshake;
-mod hangup;
 mod inflight;
 mod invariants;
 mod keepalive;
-mod lengths;
-mod moving;
-mod patience;
 mod quorum;
+mod rebalance;
 mod reconnect;
 mod sending;
-mod standstill;
+mod stall;
+mod teardown;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -65,29 +65,30 @@ use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
 use crate::session::SessionState;
 
-use attempts::{Attempts, Why};
+use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
-use end::End;
 pub(crate) use event::{
-    Answer, Input, Output, ReplyTo, SessionEvent, Submission, Time, WatchKind, Watcher, WatcherId,
+    Input, Output, ReplyTo, ServerReply, SessionEvent, Submission, Time, WatchKind, Watcher,
+    WatcherId,
 };
+pub(crate) use frame_limits::check_credentials;
 use handshake::Session;
 use inflight::InFlight;
 use keepalive::Keepalive;
-pub(crate) use lengths::check_credentials;
-use moving::Leaving;
 use quorum::Evidence;
-use reconnect::Rotation;
-pub(crate) use standstill::words as standstill_words;
-use watches::{Delivery, Watches};
+use rebalance::PendingMove;
+use reconnect::HostRotation;
+pub(crate) use stall::stall_reason;
+use teardown::EndReason;
+use watches::{Delivery, WatchRegistry};
 
 /// First look for a server that takes writes, and the longest pause between two (client-protocol, 15.7).
-const FIRST_PROBE_MS: u64 = 100;
-const LONGEST_PROBE_MS: u64 = 60_000;
+const MIN_PROBE_INTERVAL_MS: u64 = 100;
+const MAX_PROBE_INTERVAL_MS: u64 = 60_000;
 /// A server that speaks, and has answered none of so many pings, is no server of this session.
-const MOST_PINGS: usize = 16;
+const MAX_PINGS_IN_FLIGHT: usize = 16;
 /// With this much left to write there is no room for more requests.
-const FULL_BYTES: usize = 4 << 20;
+const MAX_WRITE_BUFFER_BYTES: usize = 4 << 20;
 
 /// What a session is asked to be.
 #[derive(Debug)]
@@ -99,15 +100,15 @@ pub(crate) struct Config {
     /// Base the safety deadline on commits instead of replies.
     pub(crate) quorum_heartbeat: bool,
     /// Build a new session after one is lost.
-    pub(crate) renew: bool,
+    pub(crate) renew_session: bool,
     pub(crate) credentials: Vec<(String, Secret)>,
     /// The longest frame that is sent.
-    pub(crate) max_request: usize,
+    pub(crate) max_request_bytes: usize,
     /// The longest answer that is taken.
-    pub(crate) max_reply: usize,
+    pub(crate) max_reply_bytes: usize,
     pub(crate) max_in_flight: usize,
     /// How long requests wait for a connection.
-    pub(crate) patience_ms: u64,
+    pub(crate) connection_timeout_ms: u64,
     /// The longest wait before the first attempt after a lost connection.
     pub(crate) jitter_ms: u64,
     pub(crate) seed: u64,
@@ -117,26 +118,26 @@ pub(crate) struct Config {
 #[derive(Debug)]
 enum Phase {
     /// No transport until then.
-    Waiting { until: Time },
+    Backoff { until: Time },
     /// The driver opens a transport.
-    Opening { host: usize, deadline: Time },
+    Connecting { host: usize, deadline: Time },
     /// The connect request is on its way.
-    Greeting { host: usize, deadline: Time },
+    Handshaking { host: usize, deadline: Time },
     /// The session is attached.
-    Live {
+    Connected {
         host: usize,
-        probing: Option<Probing>,
+        probing: Option<ProbeSchedule>,
     },
     /// Nothing will happen any more.
-    Over,
+    Terminated,
 }
 
 /// The search for a server that takes writes.
 #[derive(Debug)]
-struct Probing {
+struct ProbeSchedule {
     /// `None` while a probe is out.
     next: Option<Time>,
-    pause_ms: u64,
+    interval_ms: u64,
 }
 
 #[derive(Debug)]
@@ -155,33 +156,33 @@ pub(crate) struct SessionCore<S> {
     holding: bool,
     /// The host that timed out last, and until when holders avoid it.
     silent_host: Option<(usize, Time)>,
-    rotation: Rotation,
-    attempts: Attempts,
+    rotation: HostRotation,
+    attempts: ConnectAttempts,
     /// Since when somebody waits for a connection.
     waiting_since: Option<Time>,
     /// What was told to those who waited in vain, until a server is reached.
-    overdue: Option<Arc<str>>,
+    unreachable_reason: Option<Arc<str>>,
     /// Why the last connection, or session, was lost.
-    why: Option<Arc<str>>,
+    loss_reason: Option<Arc<str>>,
     /// When the last input came.
-    handled: Time,
+    last_input_at: Time,
     /// For how long the task could not run, until a connection has outlived it.
-    standstill_ms: Option<u64>,
+    stall_ms: Option<u64>,
     requests: InFlight<S>,
-    watches: Watches,
+    watches: WatchRegistry,
     credentials: Credentials<S>,
-    frames: FrameDecoder,
+    decoder: FrameDecoder,
     /// What is still to come of an answer that is too long.
-    to_pass_over: usize,
+    bytes_to_skip: usize,
     /// The last bytes that came end in the middle of a frame.
-    within_frame: bool,
-    closing: Option<Time>,
-    leaving_host: Option<Leaving>,
+    mid_frame: bool,
+    close_deadline: Option<Time>,
+    pending_move: Option<PendingMove>,
     /// The driver ends: a connection that was silent for long may still take the goodbye.
-    leaving: bool,
+    shutting_down: bool,
     state: SessionState,
     /// To be shown once the server has taken the credentials: a client that it refuses was never connected.
-    taken: Option<SessionState>,
+    pending_state: Option<SessionState>,
     out: BytesMut,
     outputs: VecDeque<Output<S>>,
 }
@@ -192,7 +193,7 @@ impl<S: ReplyTo> SessionCore<S> {
         let hosts = std::mem::take(&mut config.hosts);
         let timeout_ms = u64::try_from(config.timeout_ms).unwrap_or(1);
         Self {
-            phase: Phase::Waiting { until: now },
+            phase: Phase::Backoff { until: now },
             session: None,
             seen_writable: false,
             last_zxid: Zxid(0),
@@ -200,24 +201,24 @@ impl<S: ReplyTo> SessionCore<S> {
             evidence: Evidence::default(),
             holding: false,
             silent_host: None,
-            rotation: Rotation::new(hosts.len(), config.jitter_ms, config.seed),
-            attempts: Attempts::new(hosts),
+            rotation: HostRotation::new(hosts.len(), config.jitter_ms, config.seed),
+            attempts: ConnectAttempts::new(hosts),
             waiting_since: None,
-            overdue: None,
-            why: None,
-            handled: now,
-            standstill_ms: None,
+            unreachable_reason: None,
+            loss_reason: None,
+            last_input_at: now,
+            stall_ms: None,
             requests: InFlight::new(config.max_in_flight),
-            watches: Watches::default(),
+            watches: WatchRegistry::default(),
             credentials,
-            frames: FrameDecoder::new(config.max_reply),
-            to_pass_over: 0,
-            within_frame: false,
-            closing: None,
-            leaving_host: None,
-            leaving: false,
+            decoder: FrameDecoder::new(config.max_reply_bytes),
+            bytes_to_skip: 0,
+            mid_frame: false,
+            close_deadline: None,
+            pending_move: None,
+            shutting_down: false,
             state: SessionState::Connecting,
-            taken: None,
+            pending_state: None,
             out: BytesMut::new(),
             outputs: VecDeque::new(),
             config,
@@ -226,40 +227,40 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// One thing that happened.
     pub(crate) fn handle(&mut self, now: Time, input: Input<'_, S>) {
-        self.leaving |= matches!(input, Input::Leaving);
-        if !self.leaving {
-            self.note_standstill(now);
-            self.look_at_the_clock(now);
-            self.forget_standstill();
+        self.shutting_down |= matches!(input, Input::ShuttingDown);
+        if !self.shutting_down {
+            self.detect_stall(now);
+            self.check_deadlines(now);
+            self.clear_stall();
         }
         match input {
             Input::Submit(submission, slot) => self.submit(now, submission, slot),
             Input::AddAuth { scheme, auth, slot } => self.add_auth(now, scheme, auth, slot),
             Input::Unwatch(watcher) => {
                 self.watches.drop_watcher(&watcher);
-                self.remove_stale(now, &watcher.path);
+                self.remove_stale_watches(now, &watcher.path);
             }
-            Input::Opened => self.opened(now),
-            Input::Received(bytes) => self.received(now, bytes),
-            Input::Disconnected(why) => {
-                let why = match self.likely_reason() {
-                    Some(reason) => format!("{why}; {reason}"),
-                    None => why,
+            Input::Opened => self.on_opened(now),
+            Input::Received(bytes) => self.on_received(now, bytes),
+            Input::Disconnected(reason) => {
+                let reason = match self.disconnect_hint() {
+                    Some(hint) => format!("{reason}; {hint}"),
+                    None => reason,
                 };
-                self.disconnected(now, why.into());
+                self.on_disconnected(now, reason.into());
             }
-            Input::Refused(why) => self.disconnected(now, why.into()),
-            Input::Probed { host, writable } => self.probed(now, host, writable),
-            Input::Hosts(hosts) => self.replace_hosts(now, hosts),
+            Input::Refused(reason) => self.on_disconnected(now, reason.into()),
+            Input::Probed { host, writable } => self.on_probe_result(now, host, writable),
+            Input::UpdateHosts(hosts) => self.replace_hosts(now, hosts),
             Input::Holding(holding) => self.holding = holding,
-            Input::Close => self.close(now, self.keepalive.close_ms()),
-            Input::LetGo => self.let_go(now),
-            Input::DeclaredOver => self.give_session_up(now),
-            Input::Gone => self.finish(End::Closed { confirmed: false }),
-            Input::Tick | Input::Leaving => {}
+            Input::Close => self.close(now, self.keepalive.close_timeout_ms()),
+            Input::HandlesDropped => self.on_handles_dropped(now),
+            Input::DeclaredExpired => self.expire_locally(now),
+            Input::DriverDropped => self.terminate(EndReason::Closed { confirmed: false }),
+            Input::Tick | Input::ShuttingDown => {}
         }
-        self.leave_host(now);
-        if !self.leaving {
+        self.advance_move(now);
+        if !self.shutting_down {
             self.send_heartbeat(now);
         }
         if cfg!(debug_assertions) {
@@ -280,25 +281,34 @@ impl<S: ReplyTo> SessionCore<S> {
     /// When to call [`handle`](Self::handle) at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let phase = match &self.phase {
-            Phase::Over => return None,
-            Phase::Waiting { until } => *until,
-            Phase::Opening { deadline, .. } | Phase::Greeting { deadline, .. } => *deadline,
-            Phase::Live { probing, .. } => {
-                let alive = self.keepalive.read_deadline().min(self.keepalive.ping_at());
+            Phase::Terminated => return None,
+            Phase::Backoff { until } => *until,
+            Phase::Connecting { deadline, .. } | Phase::Handshaking { deadline, .. } => *deadline,
+            Phase::Connected { probing, .. } => {
+                let keepalive_deadline =
+                    self.keepalive.read_deadline().min(self.keepalive.ping_at());
                 let probe = probing.as_ref().and_then(|probing| probing.next);
                 let others = [
                     probe,
-                    self.leaves_at(),
+                    self.next_move_deadline(),
                     self.heartbeat_at(),
                     self.failover_at(),
                 ];
-                others.into_iter().flatten().fold(alive, Time::min)
+                others
+                    .into_iter()
+                    .flatten()
+                    .fold(keepalive_deadline, Time::min)
             }
         };
         let expiry = self.session_expiry().unwrap_or(phase);
-        let closing = self.closing.unwrap_or(phase);
-        let patience = self.patience_ends().unwrap_or(phase);
-        Some(phase.min(expiry).min(closing).min(patience))
+        let close_deadline = self.close_deadline.unwrap_or(phase);
+        let connection_deadline = self.connection_deadline().unwrap_or(phase);
+        Some(
+            phase
+                .min(expiry)
+                .min(close_deadline)
+                .min(connection_deadline),
+        )
     }
 
     /// From when on the session is given up, whatever a server says later.
@@ -308,8 +318,10 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// From when on a server may have ended the session, unless it answers before; connected or not. `None` also once the
     /// session is being closed: it ends as soon as a server hears of that.
-    pub(crate) fn session_unsafe(&self) -> Option<Time> {
-        self.session.as_ref().filter(|_| self.closing.is_none())?;
+    pub(crate) fn safety_deadline(&self) -> Option<Time> {
+        self.session
+            .as_ref()
+            .filter(|_| self.close_deadline.is_none())?;
         match self.config.quorum_heartbeat {
             true => Some(self.evidence.deadline()),
             false => self.keepalive.safe_until(),
@@ -317,15 +329,17 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     /// From when on the session is unsafe, or its connection counts as dead, whether or not anybody has noticed.
-    pub(crate) fn session_doubt(&self) -> Option<Time> {
-        self.session.as_ref().map(|_| self.keepalive.doubt())
+    pub(crate) fn health_deadline(&self) -> Option<Time> {
+        self.session
+            .as_ref()
+            .map(|_| self.keepalive.health_deadline())
     }
 
     /// Whether more requests should be given in; more are taken all the same.
-    pub(crate) fn has_room(&self) -> bool {
-        self.requests.has_room()
-            && self.credentials.unanswered() < self.config.max_in_flight
-            && self.out.len() < FULL_BYTES
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.requests.has_capacity()
+            && self.credentials.in_flight() < self.config.max_in_flight
+            && self.out.len() < MAX_WRITE_BUFFER_BYTES
     }
 
     /// The session's timeout, as granted; before that, as asked for.
@@ -339,41 +353,44 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     /// Whether the server owes answers to more than one request, pings and credentials included.
-    pub(crate) fn owes_many(&self) -> bool {
-        let unanswered = self.credentials.unanswered() + self.keepalive.unanswered_pings();
-        self.in_flight() + unanswered > 1
+    pub(crate) fn has_multiple_outstanding(&self) -> bool {
+        let outstanding = self.credentials.in_flight() + self.keepalive.pings_in_flight();
+        self.in_flight() + outstanding > 1
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        matches!(self.phase, Phase::Over)
+    pub(crate) fn is_terminated(&self) -> bool {
+        matches!(self.phase, Phase::Terminated)
     }
 
     /// Deadlines that have passed, the gravest first.
-    fn look_at_the_clock(&mut self, now: Time) {
-        if self.closing.is_some_and(|deadline| now >= deadline) {
-            self.finish(End::Closed { confirmed: false });
+    fn check_deadlines(&mut self, now: Time) {
+        if self.close_deadline.is_some_and(|deadline| now >= deadline) {
+            self.terminate(EndReason::Closed { confirmed: false });
         }
         if self.session_expiry().is_some_and(|expiry| now >= expiry) {
-            self.give_session_up(now);
+            self.expire_locally(now);
         }
-        if self.patience_ends().is_some_and(|end| now >= end) {
-            self.give_up_waiting();
+        if self
+            .connection_deadline()
+            .is_some_and(|deadline| now >= deadline)
+        {
+            self.on_connection_timeout();
         }
         if self.failover_at().is_some_and(|at| now >= at) {
             self.time_out(now, "timed out waiting for a quorum heartbeat");
         }
         match &mut self.phase {
-            Phase::Waiting { until } if now >= *until => self.connect(now),
-            Phase::Opening { deadline, .. } if now >= *deadline => {
+            Phase::Backoff { until } if now >= *until => self.connect(now),
+            Phase::Connecting { deadline, .. } if now >= *deadline => {
                 self.time_out(now, "no connection in time");
             }
-            Phase::Greeting { deadline, .. } if now >= *deadline => {
+            Phase::Handshaking { deadline, .. } if now >= *deadline => {
                 self.time_out(now, "connected, but no handshake in time");
             }
-            Phase::Live { .. } if now >= self.keepalive.read_deadline() => {
+            Phase::Connected { .. } if now >= self.keepalive.read_deadline() => {
                 self.drop_connection(now, "nothing heard for too long".into());
             }
-            Phase::Live { host, probing } => {
+            Phase::Connected { host, probing } => {
                 if let Some(probing) = probing
                     && probing.next.is_some_and(|at| now >= at)
                 {
@@ -391,12 +408,12 @@ impl<S: ReplyTo> SessionCore<S> {
                 }
                 if now >= self.keepalive.ping_at() {
                     // Behind a long frame that is still coming their answers may yet be.
-                    let many = self.keepalive.unanswered_pings() >= MOST_PINGS;
-                    if many && !self.within_frame {
+                    let too_many_pings = self.keepalive.pings_in_flight() >= MAX_PINGS_IN_FLIGHT;
+                    if too_many_pings && !self.mid_frame {
                         return self.drop_connection(now, "no ping is answered".into());
                     }
-                    inflight::put(&mut self.out, Xid::PING, OpCode::PING, &[]);
-                    self.keepalive.pinged(now);
+                    inflight::write_frame(&mut self.out, Xid::PING, OpCode::PING, &[]);
+                    self.keepalive.on_ping_sent(now);
                 }
             }
             _ => {}
@@ -419,85 +436,85 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     /// The server has taken all of this client.
-    fn show_taken(&mut self) {
-        if let Some(state) = self.taken.take() {
-            self.attempts.succeeded();
+    fn publish_pending_state(&mut self) {
+        if let Some(state) = self.pending_state.take() {
+            self.attempts.on_success();
             self.set_state(state);
         }
     }
 
     fn connect(&mut self, now: Time) {
-        let (host, allowed_ms) = self.next_attempt(now);
-        self.phase = Phase::Opening {
+        let (host, timeout_ms) = self.next_attempt(now);
+        self.phase = Phase::Connecting {
             host,
-            deadline: now.plus(allowed_ms),
+            deadline: now.plus(timeout_ms),
         };
-        self.attempts.begun(host);
-        self.outputs.push_back(Output::Connect { host, allowed_ms });
+        self.attempts.on_start(host);
+        self.outputs.push_back(Output::Connect { host, timeout_ms });
     }
 
-    fn opened(&mut self, now: Time) {
-        let Phase::Opening { host, deadline } = self.phase else {
+    fn on_opened(&mut self, now: Time) {
+        let Phase::Connecting { host, deadline } = self.phase else {
             return;
         };
-        (self.to_pass_over, self.within_frame) = (0, false);
+        (self.bytes_to_skip, self.mid_frame) = (0, false);
         // What a read-only server gave out is unknown to the others.
-        let known = self.session.as_ref().filter(|_| self.seen_writable);
-        handshake::put_request(
+        let session = self.session.as_ref().filter(|_| self.seen_writable);
+        handshake::write_request(
             &mut self.out,
-            known,
+            session,
             self.last_zxid,
             self.config.timeout_ms,
             self.config.allow_read_only,
         );
-        self.phase = Phase::Greeting { host, deadline };
-        self.keepalive.pinged(now);
+        self.phase = Phase::Handshaking { host, deadline };
+        self.keepalive.on_ping_sent(now);
     }
 
     /// The session is attached: credentials, watches, requests, in this order (client-protocol, 15.4).
-    fn attached(&mut self, now: Time, session: Session, timeout_ms: u64, read_only: bool) {
-        let Phase::Greeting { host, .. } = self.phase else {
+    fn on_attached(&mut self, now: Time, session: Session, timeout_ms: u64, read_only: bool) {
+        let Phase::Handshaking { host, .. } = self.phase else {
             return;
         };
         if let Some(sent) = self.keepalive.oldest_ping().filter(|_| !read_only) {
             match self.seen_writable {
-                true => self.evidence.revalidated(sent, timeout_ms),
-                false => self.evidence = Evidence::created(sent, timeout_ms),
+                true => self.evidence.on_revalidated(sent, timeout_ms),
+                false => self.evidence = Evidence::on_session_created(sent, timeout_ms),
             }
         }
-        self.keepalive.attached(now, timeout_ms, read_only);
-        self.rotation.attached(now);
-        let unanswered = "it has taken the session, and not answered the credentials";
-        self.attempts.failed(host, unanswered.into());
-        if !self.credentials.has_waiting() {
+        self.keepalive.on_attached(now, timeout_ms, read_only);
+        self.rotation.on_attached(now);
+        let reason = "it has taken the session, and not answered the credentials";
+        self.attempts.on_failure(host, reason.into());
+        if !self.credentials.has_waiters() {
             // Requests are sent now; credentials wait for their answer, over all connections that end before it.
             self.waiting_since = None;
         }
-        self.overdue = None;
+        self.unreachable_reason = None;
         self.seen_writable |= !read_only;
-        let probing = read_only.then(|| Probing {
-            next: Some(now.plus(FIRST_PROBE_MS)),
-            pause_ms: FIRST_PROBE_MS,
+        let probing = read_only.then(|| ProbeSchedule {
+            next: Some(now.plus(MIN_PROBE_INTERVAL_MS)),
+            interval_ms: MIN_PROBE_INTERVAL_MS,
         });
-        self.phase = Phase::Live { host, probing };
-        self.taken = Some(SessionState::Connected {
+        self.phase = Phase::Connected { host, probing };
+        self.pending_state = Some(SessionState::Connected {
             session: session.id,
             read_only,
         });
         self.session = Some(session);
         self.credentials.replay(&mut self.out);
-        if self.credentials.unanswered() == 0 {
-            self.show_taken();
+        if self.credentials.in_flight() == 0 {
+            self.publish_pending_state();
         }
-        self.set_watches_again(now);
+        self.restore_watches(now);
         self.send_unsent(now);
-        if self.closing.is_some() {
+        if self.close_deadline.is_some() {
             self.send_close(now);
         }
     }
 
-    fn probed(&mut self, now: Time, other: usize, writable: bool) {
-        let Phase::Live {
+    fn on_probe_result(&mut self, now: Time, other: usize, writable: bool) {
+        let Phase::Connected {
             probing: Some(probing),
             ..
         } = &mut self.phase
@@ -506,35 +523,35 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         if writable {
             // The connection has done what it was for.
-            self.rotation.succeeded();
+            self.rotation.on_success();
             self.rotation.prefer(other);
             self.drop_connection(now, "left for a server that takes writes".into());
         } else {
-            probing.pause_ms = (probing.pause_ms * 2).min(LONGEST_PROBE_MS);
-            probing.next = Some(now.plus(probing.pause_ms));
+            probing.interval_ms = (probing.interval_ms * 2).min(MAX_PROBE_INTERVAL_MS);
+            probing.next = Some(now.plus(probing.interval_ms));
             // The next probe is for the next host.
-            self.rotation.take();
+            self.rotation.next_host();
         }
     }
 
     /// The driver's transport is gone.
-    fn disconnected(&mut self, now: Time, why: Why) {
+    fn on_disconnected(&mut self, now: Time, reason: FailureReason) {
         if matches!(
             self.phase,
-            Phase::Opening { .. } | Phase::Greeting { .. } | Phase::Live { .. }
+            Phase::Connecting { .. } | Phase::Handshaking { .. } | Phase::Connected { .. }
         ) {
-            self.drop_connection(now, why);
+            self.drop_connection(now, reason);
         }
     }
 
     /// The number and the password of the session that lives, or may.
-    pub(crate) fn password(&self) -> Option<(SessionId, Password)> {
+    pub(crate) fn session_credentials(&self) -> Option<(SessionId, Password)> {
         let session = self.session.as_ref()?;
         Some((session.id, session.password.clone()))
     }
 
-    fn deliver(&mut self, told: Vec<Delivery>) {
-        let outputs = told
+    fn deliver(&mut self, deliveries: Vec<Delivery>) {
+        let outputs = deliveries
             .into_iter()
             .map(|(watcher, event, last)| Output::Event {
                 watcher,

@@ -63,7 +63,7 @@ pub(super) struct Evidence {
 
 impl Evidence {
     /// Starts a session whose connect request was sent at `sent`.
-    pub(super) fn created(sent: Time, timeout_ms: u64) -> Self {
+    pub(super) fn on_session_created(sent: Time, timeout_ms: u64) -> Self {
         Self {
             timeout_ms,
             confirmed: sent.plus(timeout_ms),
@@ -72,7 +72,7 @@ impl Evidence {
     }
 
     /// Records a reconnect whose connect request was sent at `sent`.
-    pub(super) fn revalidated(&mut self, sent: Time, timeout_ms: u64) {
+    pub(super) fn on_revalidated(&mut self, sent: Time, timeout_ms: u64) {
         self.timeout_ms = self.timeout_ms.min(timeout_ms);
         self.reported = sent.plus(self.timeout_ms);
         // A shorter timeout takes effect at once.
@@ -80,7 +80,7 @@ impl Evidence {
     }
 
     /// Drops what the next connection's commits cannot confirm.
-    pub(super) fn connection_lost(&mut self) {
+    pub(super) fn on_connection_lost(&mut self) {
         *self = Self {
             timeout_ms: self.timeout_ms,
             confirmed: self.confirmed,
@@ -94,7 +94,7 @@ impl Evidence {
     }
 
     /// Records a reply to a request that was sent at `sent` and renewed the session on its server.
-    pub(super) fn replied(&mut self, now: Time, sent: Time) {
+    pub(super) fn on_reply(&mut self, now: Time, sent: Time) {
         // The longest ping interval, plus a margin for the leader's scheduling.
         let margin = self.timeout_ms.div_ceil(32);
         let matures = now.plus(self.timeout_ms / 4 + margin);
@@ -123,7 +123,7 @@ impl Evidence {
     }
 
     /// Records that the write with this stamp has committed.
-    pub(super) fn committed(&mut self, stamp: Stamp) {
+    pub(super) fn on_commit(&mut self, stamp: Stamp) {
         self.reported = self.reported.max(stamp.reports);
         self.confirmed = self.confirmed.max(stamp.confirms);
     }
@@ -144,8 +144,8 @@ impl Evidence {
 
     /// Returns when to give up on a server that is silent after a heartbeat. The usual read timeout
     /// would leave no time to reach another server before the deadline.
-    pub(super) fn failover_at(&self, last_heard: Time) -> Option<Time> {
-        let silent_since = self.heartbeat_sent?.max(last_heard);
+    pub(super) fn failover_at(&self, last_recv: Time) -> Option<Time> {
+        let silent_since = self.heartbeat_sent?.max(last_recv);
         Some(silent_since.plus(self.timeout_ms.div_ceil(6))).filter(|at| *at < self.confirmed)
     }
 }
@@ -183,7 +183,7 @@ impl Encode for Heartbeat {
 impl<S: ReplyTo> SessionCore<S> {
     /// Returns whether the connection is to a server that claims to have a leader.
     pub(super) fn is_writable(&self) -> bool {
-        matches!(self.phase, Phase::Live { probing: None, .. })
+        matches!(self.phase, Phase::Connected { probing: None, .. })
     }
 
     pub(crate) fn is_holding(&self) -> bool {
@@ -191,18 +191,21 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn wants_heartbeats(&self) -> bool {
-        self.holding && self.config.quorum_heartbeat && self.is_writable() && self.closing.is_none()
+        self.holding
+            && self.config.quorum_heartbeat
+            && self.is_writable()
+            && self.close_deadline.is_none()
     }
 
     /// Returns when the next heartbeat is due, if one is wanted.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
-        let wanted = self.wants_heartbeats() && !self.requests.is_held_back();
+        let wanted = self.wants_heartbeats() && !self.requests.is_paused();
         wanted.then(|| self.evidence.heartbeat_at()).flatten()
     }
 
     /// Returns when an unanswered heartbeat ends the connection.
     pub(super) fn failover_at(&self) -> Option<Time> {
-        let at = self.evidence.failover_at(self.keepalive.last_heard());
+        let at = self.evidence.failover_at(self.keepalive.last_recv());
         at.filter(|_| self.wants_heartbeats())
     }
 
@@ -211,28 +214,31 @@ impl<S: ReplyTo> SessionCore<S> {
     /// A frozen server accepts connections and never replies. While work is running, one attempt
     /// with the usual timeout could use up all the time that is left until the deadline.
     pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
-        let hosts = self.rotation.hosts();
-        let (host, usual_ms) = (self.rotation.take(), self.keepalive.connect_ms(hosts));
-        let is_working = self.holding && self.session_unsafe().is_some_and(|at| now < at);
+        let hosts = self.rotation.host_count();
+        let (host, default_timeout_ms) = (
+            self.rotation.next_host(),
+            self.keepalive.connect_timeout_ms(hosts),
+        );
+        let is_working = self.holding && self.safety_deadline().is_some_and(|at| now < at);
         if !is_working || hosts == 1 {
-            return (host, usual_ms);
+            return (host, default_timeout_ms);
         }
         let host = match self.silent_host {
-            Some((silent, until)) if silent == host && now < until => self.rotation.take(),
+            Some((silent, until)) if silent == host && now < until => self.rotation.next_host(),
             _ => host,
         };
-        (host, usual_ms.min(self.timeout_ms().div_ceil(10)))
+        (host, default_timeout_ms.min(self.timeout_ms().div_ceil(10)))
     }
 
     /// Drops a connection that timed out, and makes the next attempts avoid its host.
-    pub(super) fn time_out(&mut self, now: Time, why: &'static str) {
-        if let Phase::Opening { host, .. }
-        | Phase::Greeting { host, .. }
-        | Phase::Live { host, .. } = self.phase
+    pub(super) fn time_out(&mut self, now: Time, reason: &'static str) {
+        if let Phase::Connecting { host, .. }
+        | Phase::Handshaking { host, .. }
+        | Phase::Connected { host, .. } = self.phase
         {
             self.silent_host = Some((host, now.plus(self.timeout_ms() / 4)));
         }
-        self.drop_connection(now, why.into());
+        self.drop_connection(now, reason.into());
     }
 
     /// Shortens a reconnect backoff that could outlast the deadline of something held.
@@ -249,14 +255,14 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         }
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send_own(now, OpCode::MULTI, &Heartbeat, Purpose::Heartbeat, out);
+        requests.send_internal(now, OpCode::MULTI, &Heartbeat, Purpose::Heartbeat, out);
         self.requests.stamp_last(self.evidence.stamp(now));
         self.evidence.heartbeat_sent = Some(now);
-        self.keepalive.sent(now);
+        self.keepalive.on_send(now);
     }
 
     /// Handles the reply to a heartbeat.
-    pub(super) fn heartbeat_replied(&mut self, now: Time, err: ErrorCode, committed: bool) {
+    pub(super) fn on_heartbeat_reply(&mut self, now: Time, err: ErrorCode, committed: bool) {
         self.evidence.heartbeat_sent = None;
         if !committed {
             let session_id = self.session_id();
@@ -284,7 +290,7 @@ mod tests {
     /// Returns whether step 1 alone would ever have been unsafe.
     fn run_model(seed: u64, tick: u64) -> bool {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let mut evidence = Evidence::created(Time(0), TIMEOUT);
+        let mut evidence = Evidence::on_session_created(Time(0), TIMEOUT);
         // The leader's view, without the rounding to ticks that would hide a small error.
         let mut expiry = Time(TIMEOUT);
         let (mut to_leader, mut to_follower) = (VecDeque::new(), VecDeque::new());
@@ -300,7 +306,7 @@ mod tests {
             }
             if rng.u64(..TIMEOUT / 4) == 0 {
                 touched = true;
-                evidence.replied(now, now);
+                evidence.on_reply(now, now);
             }
             if evidence.heartbeat_at().is_some_and(|at| at <= now) || rng.u64(..TIMEOUT) == 0 {
                 touched = true;
@@ -323,8 +329,8 @@ mod tests {
                 }
                 Some(Packet::Commit(sent, stamp)) => {
                     evidence.heartbeat_sent = None;
-                    evidence.replied(now, sent);
-                    evidence.committed(stamp);
+                    evidence.on_reply(now, sent);
+                    evidence.on_commit(stamp);
                 }
                 _ => {}
             }
@@ -339,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_never_passes_the_leaders_expiry() {
+    fn deadline_never_exceeds_expiry_on_leader() {
         for tick in [TIMEOUT / 20, TIMEOUT / 5, TIMEOUT / 2] {
             let counterexamples = (0..200).filter(|seed| run_model(*seed, tick)).count();
             assert!(

@@ -7,9 +7,9 @@ use zk_proto::session::{Secret, SetWatches, SetWatches2, WatcherType, WatcherTyp
 use zk_proto::{OpCode, Zxid};
 
 use super::event::{ReplyTo, Submission, Time};
+use super::frame_limits::check_credentials;
 use super::inflight::{InFlight, Purpose};
-use super::lengths::check_credentials;
-use super::watches::{Ask, again_bytes};
+use super::watches::{WatchStrategy, set_watches_bytes};
 use super::{Phase, SessionCore};
 use crate::error::{ErrorKind, Outcome};
 use crate::session::SessionState;
@@ -20,11 +20,11 @@ impl<S: ReplyTo> SessionCore<S> {
             // Its future was dropped before it could be sent.
             return;
         }
-        if let Some(kind) = self.too_long(&submission) {
+        if let Some(kind) = self.request_size_error(&submission) {
             return self.fail_submission(submission, slot, kind);
         }
         match self.phase {
-            Phase::Over => {
+            Phase::Terminated => {
                 let kind = match self.state {
                     SessionState::AuthFailed => ErrorKind::AuthFailed,
                     SessionState::Lost { .. } => ErrorKind::SessionExpired,
@@ -33,38 +33,42 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.fail_submission(submission, slot, kind);
             }
             _ if submission
-                .only_in
+                .pinned_session
                 .is_some_and(|session| session != self.session_id()) =>
             {
                 self.fail_submission(submission, slot, ErrorKind::SessionExpired);
             }
-            _ if self.closing.is_some() => {
+            _ if self.close_deadline.is_some() => {
                 self.fail_submission(submission, slot, ErrorKind::Closed);
             }
-            Phase::Live { .. } if !self.requests.has_unsent() && self.requests.may_send() => {
+            Phase::Connected { .. } if !self.requests.has_unsent() && self.requests.can_send() => {
                 self.send(now, submission, slot);
             }
             _ => {
                 // On a connection it waits for room, which says nothing of the time without one.
-                if !matches!(self.phase, Phase::Live { .. }) {
+                if !matches!(self.phase, Phase::Connected { .. }) {
                     self.waiting_since.get_or_insert(now);
                 }
-                self.requests.queue(submission, slot);
+                self.requests.enqueue(submission, slot);
             }
         }
     }
 
     pub(super) fn send(&mut self, now: Time, submission: Submission<'_>, slot: S) {
-        let ask = match (submission.watch, &submission.path) {
-            (Some(kind), Some(path)) => self.watches.sent(path, kind),
-            _ => Ask::Plainly,
+        let strategy = match (submission.watch, &submission.path) {
+            (Some(kind), Some(path)) => self.watches.on_request_sent(path, kind),
+            _ => WatchStrategy::Direct,
         };
-        let room = self.config.max_request / 2;
-        let instead = match ask {
+        let max_bytes = self.config.max_request_bytes / 2;
+        let replacement = match strategy {
             // Two paths that no request holds are left to servers since 3.9, which need one.
-            Ask::WithRecursive if submission.body.len() + again_bytes("") > room => None,
-            Ask::Plainly => None,
-            Ask::Carried => {
+            WatchStrategy::WithRecursive
+                if submission.body.len() + set_watches_bytes("") > max_bytes =>
+            {
+                None
+            }
+            WatchStrategy::Direct => None,
+            WatchStrategy::CoveredByPersistent => {
                 let mut body = BytesMut::from(&*submission.body);
                 // Whether to watch is the last byte of each read that can.
                 if let Some(watch) = body.last_mut() {
@@ -72,7 +76,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 }
                 Some((submission.op, body))
             }
-            Ask::WithRecursive => {
+            WatchStrategy::WithRecursive => {
                 let path = || Some(vec![submission.path.as_deref().unwrap_or_default().into()]);
                 // Servers want all lists.
                 let none = || Some(Vec::new());
@@ -90,14 +94,14 @@ impl<S: ReplyTo> SessionCore<S> {
             }
         };
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send(now, submission, instead, slot, out);
+        requests.send(now, submission, replacement, slot, out);
         requests.stamp_last(self.evidence.stamp(now));
-        self.keepalive.sent(now);
+        self.keepalive.on_send(now);
     }
 
     pub(super) fn send_unsent(&mut self, now: Time) {
         // What was submitted before a close goes before it, however much that is.
-        while (self.requests.may_send() || self.closing.is_some())
+        while (self.requests.can_send() || self.close_deadline.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {
             if !slot.is_abandoned() {
@@ -107,32 +111,32 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn add_auth(&mut self, now: Time, scheme: String, auth: Secret, slot: S) {
-        if self.is_over() || self.closing.is_some() {
+        if self.is_terminated() || self.close_deadline.is_some() {
             let kind = match self.state {
                 SessionState::AuthFailed => ErrorKind::AuthFailed,
                 _ => ErrorKind::Closed,
             };
             return self.fail(OpCode::AUTH, None, slot, kind, Outcome::NotDone);
         }
-        if let Err(kind) = check_credentials(&scheme, &auth, self.config.max_request) {
+        if let Err(kind) = check_credentials(&scheme, &auth, self.config.max_request_bytes) {
             return self.fail(OpCode::AUTH, None, slot, kind, Outcome::NotDone);
         }
-        let live = matches!(self.phase, Phase::Live { .. });
-        let out = live.then_some(&mut self.out);
+        let is_connected = matches!(self.phase, Phase::Connected { .. });
+        let out = is_connected.then_some(&mut self.out);
         self.credentials.add(scheme, auth, slot, out);
-        if live {
-            self.keepalive.sent(now);
+        if is_connected {
+            self.keepalive.on_send(now);
         } else {
             self.waiting_since.get_or_insert(now);
         }
     }
 
-    pub(super) fn set_watches_again(&mut self, now: Time) {
-        let batches = self.watches.batches(self.config.max_request);
-        Self::put_watches(now, batches, &mut self.requests, &mut self.out);
+    pub(super) fn restore_watches(&mut self, now: Time) {
+        let batches = self.watches.restore_batches(self.config.max_request_bytes);
+        Self::send_set_watches(now, batches, &mut self.requests, &mut self.out);
     }
 
-    fn put_watches(
+    fn send_set_watches(
         now: Time,
         batches: Vec<(SetWatches2<'_>, bool)>,
         requests: &mut InFlight<S>,
@@ -140,7 +144,13 @@ impl<S: ReplyTo> SessionCore<S> {
     ) {
         for (batch, persistent) in batches {
             if persistent {
-                requests.send_own(now, OpCode::SET_WATCHES2, &batch, Purpose::Upkeep, out);
+                requests.send_internal(
+                    now,
+                    OpCode::SET_WATCHES2,
+                    &batch,
+                    Purpose::WatchMaintenance,
+                    out,
+                );
             } else {
                 let batch = SetWatches {
                     relative_zxid: batch.relative_zxid,
@@ -148,16 +158,22 @@ impl<S: ReplyTo> SessionCore<S> {
                     exist_watches: batch.exist_watches,
                     child_watches: batch.child_watches,
                 };
-                requests.send_own(now, OpCode::SET_WATCHES, &batch, Purpose::Upkeep, out);
+                requests.send_internal(
+                    now,
+                    OpCode::SET_WATCHES,
+                    &batch,
+                    Purpose::WatchMaintenance,
+                    out,
+                );
             }
         }
     }
 
-    pub(super) fn remove_stale(&mut self, now: Time, path: &str) {
-        if !matches!(self.phase, Phase::Live { .. }) || self.closing.is_some() {
+    pub(super) fn remove_stale_watches(&mut self, now: Time, path: &str) {
+        if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
             return;
         }
-        let removal = self.watches.removable(path);
+        let removal = self.watches.take_removal(path);
         let (requests, out) = (&mut self.requests, &mut self.out);
         for watcher_type in removal.types {
             let request = WatcherTypeRequest {
@@ -166,16 +182,18 @@ impl<S: ReplyTo> SessionCore<S> {
             };
             let purpose = match watcher_type {
                 WatcherType::PERSISTENT | WatcherType::PERSISTENT_RECURSIVE => {
-                    Purpose::Removal(path.to_owned())
+                    Purpose::RemovePersistentWatch(path.to_owned())
                 }
-                _ => Purpose::Upkeep,
+                _ => Purpose::WatchMaintenance,
             };
-            requests.send_own(now, OpCode::REMOVE_WATCHES, &request, purpose, out);
-            self.keepalive.sent(now);
+            requests.send_internal(now, OpCode::REMOVE_WATCHES, &request, purpose, out);
+            self.keepalive.on_send(now);
         }
-        if removal.again {
-            let batches = self.watches.batches_at(path, self.config.max_request);
-            Self::put_watches(now, batches, requests, out);
+        if removal.restore_remaining {
+            let batches = self
+                .watches
+                .restore_batches_at(path, self.config.max_request_bytes);
+            Self::send_set_watches(now, batches, requests, out);
         }
     }
 }

@@ -26,18 +26,18 @@ use super::inflight::HEADER_BYTES;
 
 /// Paths of one setWatches request may sum up to this; the last one may overshoot (client-protocol, 15.4), as far as a frame may
 /// be long.
-pub(crate) const BATCH_BYTES: usize = 128 * 1024;
+pub(crate) const MAX_BATCH_BYTES: usize = 128 * 1024;
 
 /// What a setWatches2 request has besides its paths: the header, a zxid, five lists.
-const AGAIN_BYTES: usize = HEADER_BYTES + 8 + 5 * 4;
+const SET_WATCHES_OVERHEAD_BYTES: usize = HEADER_BYTES + 8 + 5 * 4;
 
 /// How long the frame is that sets a watch at `path` again, and nothing else.
-pub(crate) fn again_bytes(path: &str) -> usize {
-    AGAIN_BYTES + listed_bytes(path)
+pub(crate) fn set_watches_bytes(path: &str) -> usize {
+    SET_WATCHES_OVERHEAD_BYTES + encoded_path_bytes(path)
 }
 
 /// How much of a list a path takes.
-fn listed_bytes(path: &str) -> usize {
+fn encoded_path_bytes(path: &str) -> usize {
     4 + path.len()
 }
 
@@ -50,7 +50,7 @@ const TABLES: [WatcherType; 4] = [
 ];
 
 /// The tables of one-shot watches come first.
-const ONESHOT: usize = 2;
+const ONESHOT_TABLES: usize = 2;
 const PERSISTENT: usize = 0;
 const RECURSIVE: usize = 1;
 
@@ -64,49 +64,52 @@ fn table(kind: WatchKind) -> usize {
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct PathWatches {
     watchers: Vec<(WatcherId, WatchKind)>,
     /// Requests on the wire that may set a watch here.
-    on_the_wire: usize,
+    in_flight: usize,
     /// By table of one-shot watches: the server may hold one that nobody here wants.
     stale: [bool; 2],
     /// Persistent and recursive: the server was asked for one on this connection.
-    lasting: [bool; 2],
+    persistent_registered: [bool; 2],
 }
 
-impl Node {
-    fn wants(&self, table_wanted: usize) -> bool {
+impl PathWatches {
+    fn has_watcher_in(&self, table_index: usize) -> bool {
         self.watchers
             .iter()
-            .any(|(_, kind)| table(*kind) == table_wanted)
+            .any(|(_, kind)| table(*kind) == table_index)
     }
 
     /// Persistent and recursive: the server may hold one that nobody here wants.
-    fn unwanted(&self) -> [bool; 2] {
-        [PERSISTENT, RECURSIVE].map(|kind| self.lasting[kind] && !self.wants(ONESHOT + kind))
+    fn stale_persistent(&self) -> [bool; 2] {
+        [PERSISTENT, RECURSIVE].map(|kind| {
+            self.persistent_registered[kind] && !self.has_watcher_in(ONESHOT_TABLES + kind)
+        })
     }
 
     fn is_idle(&self) -> bool {
         self.watchers.is_empty()
-            && self.on_the_wire == 0
+            && self.in_flight == 0
             && self.stale == [false; 2]
-            && self.lasting == [false; 2]
+            && self.persistent_registered == [false; 2]
     }
 
     /// On the next connection the server knows what it is told again, and nothing else.
-    fn connection_lost(&mut self) {
-        self.on_the_wire = 0;
+    fn on_connection_lost(&mut self) {
+        self.in_flight = 0;
         self.stale = [false; 2];
-        self.lasting = [PERSISTENT, RECURSIVE].map(|kind| self.wants(ONESHOT + kind));
+        self.persistent_registered =
+            [PERSISTENT, RECURSIVE].map(|kind| self.has_watcher_in(ONESHOT_TABLES + kind));
     }
 }
 
 /// How a watch is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
-    Plainly,
+pub(crate) enum WatchStrategy {
+    Direct,
     /// Not at all: a persistent watch tells the same.
-    Carried,
+    CoveredByPersistent,
     /// Together with the recursive watch that is there.
     WithRecursive,
 }
@@ -116,98 +119,101 @@ pub(crate) enum Ask {
 pub(crate) struct Removal {
     pub(crate) types: Vec<WatcherType>,
     /// What is left at the path is to be set again after that.
-    pub(crate) again: bool,
+    pub(crate) restore_remaining: bool,
 }
 
 /// One event for one watcher.
 pub(crate) type Delivery = (WatcherId, SessionEvent, bool);
 
 #[derive(Debug, Default)]
-pub(crate) struct Watches {
-    nodes: BTreeMap<Arc<str>, Node>,
+pub(crate) struct WatchRegistry {
+    nodes: BTreeMap<Arc<str>, PathWatches>,
     next_id: u64,
     /// At how many paths the server may hold a recursive watch: without any, ancestors need no look.
-    recursive: usize,
+    recursive_count: usize,
     /// Up to this change every watch has been told: servers compare with it what they are asked to watch again.
-    told: Zxid,
+    relative_zxid: Zxid,
     /// Requests that set watches again and are not answered. Until all are, some watches have not been told of what
     /// happened while there was no connection, whatever zxid the others' answers show.
-    again: usize,
+    pending_restores: usize,
     /// They are those of a new connection.
-    is_gap_due: bool,
+    gap_pending: bool,
     /// Where persistent watches that are not recursive were not told of the list of children since a recursive one went. They are
     /// told of the gap when the server has taken them again.
-    unheard: BTreeSet<String>,
+    gap_paths: BTreeSet<String>,
 }
 
-impl Watches {
+impl WatchRegistry {
     /// The server has answered something after this change.
-    pub(crate) fn saw(&mut self, zxid: Zxid) {
-        if self.again == 0 {
-            self.told = zxid;
+    pub(crate) fn observe_zxid(&mut self, zxid: Zxid) {
+        if self.pending_restores == 0 {
+            self.relative_zxid = zxid;
         }
     }
 
     /// A request that sets watches again was answered. After the last one of a new connection persistent watchers are told of the
     /// gap: whoever looks at the nodes then, with whatever client, misses nothing.
-    pub(crate) fn set_again(&mut self) -> Vec<Delivery> {
-        self.again = self.again.saturating_sub(1);
-        if self.again > 0 {
+    pub(crate) fn on_set_watches_reply(&mut self) -> Vec<Delivery> {
+        self.pending_restores = self.pending_restores.saturating_sub(1);
+        if self.pending_restores > 0 {
             return Vec::new();
         }
-        let unheard = std::mem::take(&mut self.unheard);
-        if std::mem::take(&mut self.is_gap_due) {
+        let gap_paths = std::mem::take(&mut self.gap_paths);
+        if std::mem::take(&mut self.gap_pending) {
             return self.gaps();
         }
-        unheard.iter().flat_map(|path| self.gaps_at(path)).collect()
+        gap_paths
+            .iter()
+            .flat_map(|path| self.gaps_at(path))
+            .collect()
     }
 
     /// The server has refused to remove one kind of persistent watch at `path`, as those before 3.9 do. What stays there is being
     /// set again.
-    pub(crate) fn not_removed(&mut self, path: String) {
-        self.unheard.insert(path);
+    pub(crate) fn on_remove_rejected(&mut self, path: String) {
+        self.gap_paths.insert(path);
     }
 
     /// A request that is to set a watch at `path` goes on the wire.
-    pub(crate) fn sent(&mut self, path: &str, kind: WatchKind) -> Ask {
+    pub(crate) fn on_request_sent(&mut self, path: &str, kind: WatchKind) -> WatchStrategy {
         if !self.nodes.contains_key(path) {
-            self.nodes.insert(path.into(), Node::default());
+            self.nodes.insert(path.into(), PathWatches::default());
         }
         let node = self.nodes.get_mut(path).expect("it was just put there");
-        node.on_the_wire += 1;
-        let [persistent, recursive] = node.lasting;
+        node.in_flight += 1;
+        let [persistent, recursive] = node.persistent_registered;
         match kind {
-            WatchKind::Data | WatchKind::Exists if persistent || recursive => Ask::Carried,
-            WatchKind::Child if persistent => Ask::Carried,
-            WatchKind::Data | WatchKind::Exists | WatchKind::Child => Ask::Plainly,
+            WatchKind::Data | WatchKind::Exists if persistent || recursive => {
+                WatchStrategy::CoveredByPersistent
+            }
+            WatchKind::Child if persistent => WatchStrategy::CoveredByPersistent,
+            WatchKind::Data | WatchKind::Exists | WatchKind::Child => WatchStrategy::Direct,
             WatchKind::Persistent => {
-                node.lasting[PERSISTENT] = true;
+                node.persistent_registered[PERSISTENT] = true;
                 match recursive {
-                    true => Ask::WithRecursive,
-                    false => Ask::Plainly,
+                    true => WatchStrategy::WithRecursive,
+                    false => WatchStrategy::Direct,
                 }
             }
             WatchKind::Recursive => {
-                node.lasting[RECURSIVE] = true;
-                self.recursive += usize::from(!recursive);
-                Ask::Plainly
+                node.persistent_registered[RECURSIVE] = true;
+                self.recursive_count += usize::from(!recursive);
+                WatchStrategy::Direct
             }
         }
     }
 
     /// Whether requests on the wire rely on a persistent watch at `path` that the server has just refused.
-    pub(crate) fn are_stranded(&self, path: &str) -> bool {
-        self.nodes
-            .get(path)
-            .is_some_and(|node| node.on_the_wire > 0)
+    pub(crate) fn has_dependent_requests(&self, path: &str) -> bool {
+        self.nodes.get(path).is_some_and(|node| node.in_flight > 0)
     }
 
     /// Such a request was answered; `kind` is what the server has now registered, if anything.
-    pub(crate) fn answered(&mut self, path: &str, kind: Option<WatchKind>) -> Option<Watcher> {
-        let (shared, _) = self.nodes.get_key_value(path)?;
-        let shared = Arc::clone(shared);
+    pub(crate) fn on_reply(&mut self, path: &str, kind: Option<WatchKind>) -> Option<Watcher> {
+        let (shared_path, _) = self.nodes.get_key_value(path)?;
+        let shared_path = Arc::clone(shared_path);
         let node = self.nodes.get_mut(path)?;
-        node.on_the_wire = node.on_the_wire.saturating_sub(1);
+        node.in_flight = node.in_flight.saturating_sub(1);
         let watcher = kind.map(|kind| {
             let id = WatcherId(self.next_id);
             self.next_id += 1;
@@ -218,7 +224,7 @@ impl Watches {
             Watcher {
                 id,
                 kind,
-                path: shared,
+                path: shared_path,
             }
         });
         if node.is_idle() {
@@ -232,47 +238,50 @@ impl Watches {
         let Some(node) = self.nodes.get_mut(&watcher.path) else {
             return;
         };
-        let Some(at) = node.watchers.iter().position(|(id, _)| *id == watcher.id) else {
+        let Some(index) = node.watchers.iter().position(|(id, _)| *id == watcher.id) else {
             return;
         };
-        let (_, kind) = node.watchers.swap_remove(at);
-        if kind.is_oneshot() && !node.wants(table(kind)) {
+        let (_, kind) = node.watchers.swap_remove(index);
+        if kind.is_oneshot() && !node.has_watcher_in(table(kind)) {
             node.stale[table(kind)] = true;
         }
     }
 
     /// What the server can forget at `path` now; each is said once. Nothing while a request on the wire may set it anew:
     /// the removal would come after it.
-    pub(crate) fn removable(&mut self, path: &str) -> Removal {
+    pub(crate) fn take_removal(&mut self, path: &str) -> Removal {
         let mut removal = Removal::default();
         let Some(node) = self.nodes.get_mut(path) else {
             return removal;
         };
-        if node.on_the_wire > 0 {
+        if node.in_flight > 0 {
             return removal;
         }
-        let unwanted = node.unwanted();
+        let unwanted = node.stale_persistent();
         let is_empty = node.watchers.is_empty();
-        if unwanted == node.lasting {
+        if unwanted == node.persistent_registered {
             if unwanted == [false; 2] {
                 let stale = std::mem::take(&mut node.stale).into_iter().zip(TABLES);
                 removal.types = stale.filter(|(stale, _)| *stale).map(|it| it.1).collect();
             } else {
                 // The types of persistent watches are known to servers since 3.9 only; this one to all.
                 removal.types = vec![WatcherType::ANY];
-                removal.again = !is_empty;
+                removal.restore_remaining = !is_empty;
                 node.stale = [false; 2];
             }
         } else {
             // Before 3.9 the removal of a one-shot watch would take the persistent one with it: it is left to its event.
-            let types = unwanted.into_iter().zip(&TABLES[ONESHOT..]);
-            removal.types = types.filter(|(gone, _)| *gone).map(|it| *it.1).collect();
-            removal.again = !removal.types.is_empty();
+            let types = unwanted.into_iter().zip(&TABLES[ONESHOT_TABLES..]);
+            removal.types = types
+                .filter(|(is_stale, _)| *is_stale)
+                .map(|it| *it.1)
+                .collect();
+            removal.restore_remaining = !removal.types.is_empty();
         }
         for kind in [PERSISTENT, RECURSIVE] {
-            node.lasting[kind] &= !unwanted[kind];
+            node.persistent_registered[kind] &= !unwanted[kind];
         }
-        self.recursive -= usize::from(unwanted[RECURSIVE]);
+        self.recursive_count -= usize::from(unwanted[RECURSIVE]);
         if is_empty {
             self.nodes.remove(path);
         }
@@ -287,7 +296,7 @@ impl Watches {
         path: &str,
         zxid: Option<Zxid>,
     ) -> Vec<Delivery> {
-        let mut told = Vec::new();
+        let mut deliveries = Vec::new();
         let event = || SessionEvent {
             kind,
             state,
@@ -309,7 +318,7 @@ impl Watches {
                 };
                 let last = hit && watch.is_oneshot();
                 if hit {
-                    told.push((*id, event(), last));
+                    deliveries.push((*id, event(), last));
                 }
                 !last
             });
@@ -324,34 +333,39 @@ impl Watches {
                 self.nodes.remove(path);
             }
         }
-        if self.recursive > 0 && kind != EventType::NODE_CHILDREN_CHANGED {
-            let mut at = path;
-            while let Some(above) = parent(at) {
-                if let Some(node) = self.nodes.get(above) {
+        if self.recursive_count > 0 && kind != EventType::NODE_CHILDREN_CHANGED {
+            let mut current = path;
+            while let Some(ancestor) = parent(current) {
+                if let Some(node) = self.nodes.get(ancestor) {
                     let recursive = node
                         .watchers
                         .iter()
                         .filter(|(_, kind)| *kind == WatchKind::Recursive);
-                    told.extend(recursive.map(|(id, _)| (*id, event(), false)));
+                    deliveries.extend(recursive.map(|(id, _)| (*id, event(), false)));
                 }
-                at = above;
+                current = ancestor;
             }
             if zxid.is_none() && kind != EventType::NODE_DATA_CHANGED {
-                self.conclude(state, path, &mut told);
+                self.infer_children_changed(state, path, &mut deliveries);
             }
         }
-        told
+        deliveries
     }
 
     /// Tells of the list in which a child came or went, where the server may not: see the top of this file.
-    fn conclude(&mut self, state: KeeperState, child: &str, told: &mut Vec<Delivery>) {
+    fn infer_children_changed(
+        &mut self,
+        state: KeeperState,
+        child: &str,
+        deliveries: &mut Vec<Delivery>,
+    ) {
         let Some(path) = parent(child) else {
             return;
         };
         let Some(node) = self.nodes.get_mut(path) else {
             return;
         };
-        if !node.lasting[RECURSIVE] {
+        if !node.persistent_registered[RECURSIVE] {
             return;
         }
         node.watchers.retain(|(id, kind)| {
@@ -363,49 +377,53 @@ impl Watches {
                     path: path.to_owned(),
                     zxid: None,
                 };
-                told.push((*id, event, last));
+                deliveries.push((*id, event, last));
             }
             !last
         });
     }
 
     /// The connection is gone, and with it everything the server remembered.
-    pub(crate) fn connection_lost(&mut self) {
-        self.recursive = 0;
+    pub(crate) fn on_connection_lost(&mut self) {
+        self.recursive_count = 0;
         // Everybody is told of a gap on the next one.
-        self.unheard.clear();
+        self.gap_paths.clear();
         self.nodes.retain(|_, node| {
-            node.connection_lost();
-            self.recursive += usize::from(node.lasting[RECURSIVE]);
+            node.on_connection_lost();
+            self.recursive_count += usize::from(node.persistent_registered[RECURSIVE]);
             !node.watchers.is_empty()
         });
     }
 
     /// What must be set on a new connection, in requests of at most so many bytes; `true` stands for a batch with persistent
     /// watches, which servers before 3.6 do not know.
-    pub(crate) fn batches(&mut self, most: usize) -> Vec<(SetWatches2<'_>, bool)> {
+    pub(crate) fn restore_batches(&mut self, max_bytes: usize) -> Vec<(SetWatches2<'_>, bool)> {
         // Who gave up while there was no connection leaves nothing at the server.
-        self.connection_lost();
-        let batches = self.batches_of(self.nodes.iter(), most);
-        self.again = batches.len();
-        self.is_gap_due = self.again > 0;
+        self.on_connection_lost();
+        let batches = self.build_batches(self.nodes.iter(), max_bytes);
+        self.pending_restores = batches.len();
+        self.gap_pending = self.pending_restores > 0;
         batches
     }
 
     /// The same at one path, on the same connection.
-    pub(crate) fn batches_at(&mut self, path: &str, most: usize) -> Vec<(SetWatches2<'_>, bool)> {
-        let batches = self.batches_of(self.nodes.get_key_value(path).into_iter(), most);
-        self.again += batches.len();
+    pub(crate) fn restore_batches_at(
+        &mut self,
+        path: &str,
+        max_bytes: usize,
+    ) -> Vec<(SetWatches2<'_>, bool)> {
+        let batches = self.build_batches(self.nodes.get_key_value(path).into_iter(), max_bytes);
+        self.pending_restores += batches.len();
         batches
     }
 
-    fn batches_of<'a>(
+    fn build_batches<'a>(
         &self,
-        nodes: impl Iterator<Item = (&'a Arc<str>, &'a Node)>,
-        most: usize,
+        nodes: impl Iterator<Item = (&'a Arc<str>, &'a PathWatches)>,
+        max_bytes: usize,
     ) -> Vec<(SetWatches2<'a>, bool)> {
         let mut batches = Vec::new();
-        let told = self.told;
+        let relative_zxid = self.relative_zxid;
         let mut lists: [Vec<Ustring<'_>>; 5] = Default::default();
         let mut bytes = 0;
         let mut flush = |lists: &mut [Vec<_>; 5], bytes: &mut usize| {
@@ -414,16 +432,16 @@ impl Watches {
                 return;
             }
             let persistent = !lists[3].is_empty() || !lists[4].is_empty();
-            let all = |list: &mut Vec<_>| Some(std::mem::take(list));
-            let [data, exist, child, lasting, recursive] = lists;
+            let take_list = |list: &mut Vec<_>| Some(std::mem::take(list));
+            let [data, exist, child, persistent_paths, recursive] = lists;
             batches.push((
                 SetWatches2 {
-                    relative_zxid: told,
-                    data_watches: all(data),
-                    exist_watches: all(exist),
-                    child_watches: all(child),
-                    persistent_watches: all(lasting),
-                    persistent_recursive_watches: all(recursive),
+                    relative_zxid: relative_zxid,
+                    data_watches: take_list(data),
+                    exist_watches: take_list(exist),
+                    child_watches: take_list(child),
+                    persistent_watches: take_list(persistent_paths),
+                    persistent_recursive_watches: take_list(recursive),
                 },
                 persistent,
             ));
@@ -440,13 +458,13 @@ impl Watches {
                 if !node.watchers.iter().any(|(_, watched)| *watched == kind) {
                     continue;
                 }
-                let more = listed_bytes(path);
-                if AGAIN_BYTES + bytes + more > most {
+                let path_bytes = encoded_path_bytes(path);
+                if SET_WATCHES_OVERHEAD_BYTES + bytes + path_bytes > max_bytes {
                     flush(&mut lists, &mut bytes);
                 }
                 lists[list].push(Ustring::from(&**path));
-                bytes += more;
-                if bytes >= BATCH_BYTES {
+                bytes += path_bytes;
+                if bytes >= MAX_BATCH_BYTES {
                     flush(&mut lists, &mut bytes);
                 }
             }
@@ -457,13 +475,13 @@ impl Watches {
 
     /// The item that tells persistent watchers that changes may have gone by.
     pub(crate) fn gaps(&self) -> Vec<Delivery> {
-        let mut told = Vec::new();
+        let mut deliveries = Vec::new();
         for (path, node) in &self.nodes {
             for (id, _) in node.watchers.iter().filter(|(_, kind)| !kind.is_oneshot()) {
-                told.push((*id, state_event(KeeperState::SYNC_CONNECTED, path), false));
+                deliveries.push((*id, state_event(KeeperState::SYNC_CONNECTED, path), false));
             }
         }
-        told
+        deliveries
     }
 
     /// The same for the persistent watchers of one path that are not recursive.
@@ -477,18 +495,18 @@ impl Watches {
     }
 
     /// The session is over: everybody is told, once, and forgotten.
-    pub(crate) fn end(&mut self, state: KeeperState) -> Vec<Delivery> {
-        let mut told = Vec::new();
-        let ended = Self {
+    pub(crate) fn end_session(&mut self, state: KeeperState) -> Vec<Delivery> {
+        let mut deliveries = Vec::new();
+        let empty = Self {
             next_id: self.next_id,
             ..Self::default()
         };
-        for (path, node) in std::mem::replace(self, ended).nodes {
+        for (path, node) in std::mem::replace(self, empty).nodes {
             for (id, _) in node.watchers {
-                told.push((id, state_event(state, &path), true));
+                deliveries.push((id, state_event(state, &path), true));
             }
         }
-        told
+        deliveries
     }
 }
 
@@ -505,6 +523,6 @@ fn parent(path: &str) -> Option<&str> {
     match path.rfind('/')? {
         0 if path.len() > 1 => Some("/"),
         0 => None,
-        at => Some(&path[..at]),
+        index => Some(&path[..index]),
     }
 }

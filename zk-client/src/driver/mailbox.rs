@@ -23,11 +23,11 @@ pub(crate) enum Control {
     /// The first `QuorumHeartbeat` was created.
     Holding,
     /// The servers from now on.
-    Hosts(Arc<[Host]>),
+    UpdateHosts(Arc<[Host]>),
     /// Dropped once the client is over.
     Close(oneshot::Sender<Infallible>),
     /// Answered with what was tried to reach a server, by somebody who waited that many milliseconds.
-    Tried(u64, oneshot::Sender<Arc<str>>),
+    UnreachableReason(u64, oneshot::Sender<Arc<str>>),
 }
 
 /// An answer without an error: the code is OK, or NO_NODE for an exists with a watch.
@@ -44,7 +44,7 @@ pub(crate) struct RawReply {
 
 /// The driver's end of a watch.
 #[derive(Debug)]
-pub(crate) enum Sink {
+pub(crate) enum EventSink {
     Once(oneshot::Sender<SessionEvent>),
     /// The channel has no bound, so that a slow reader never blocks the session (fs C12); what is put there has, if the user says so.
     Stream(mpsc::UnboundedSender<SessionEvent>, Arc<Backlog>),
@@ -54,17 +54,17 @@ pub(crate) enum Sink {
 /// the reader has seen that gap is dropped: the reader looks at the nodes after it, and so at all that was not told.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    waiting: AtomicUsize,
-    most: AtomicUsize,
-    overrun: AtomicBool,
+    queued: AtomicUsize,
+    capacity: AtomicUsize,
+    overflowed: AtomicBool,
 }
 
 impl Backlog {
     fn new() -> Self {
         Self {
-            waiting: AtomicUsize::new(0),
-            most: AtomicUsize::new(usize::MAX),
-            overrun: AtomicBool::new(false),
+            queued: AtomicUsize::new(0),
+            capacity: AtomicUsize::new(usize::MAX),
+            overflowed: AtomicBool::new(false),
         }
     }
 
@@ -72,13 +72,13 @@ impl Backlog {
     /// always has room.
     fn admit(&self, event: SessionEvent, path: &Arc<str>) -> Option<SessionEvent> {
         let is_end = event.kind == EventType::NONE && event.state != KeeperState::SYNC_CONNECTED;
-        let is_full = self.waiting.load(Ordering::Acquire) >= self.most.load(Ordering::Relaxed);
+        let is_full = self.queued.load(Ordering::Acquire) >= self.capacity.load(Ordering::Relaxed);
         let admitted = if is_end {
             event
-        } else if self.overrun.load(Ordering::Acquire) {
+        } else if self.overflowed.load(Ordering::Acquire) {
             return None;
         } else if is_full {
-            self.overrun.store(true, Ordering::Release);
+            self.overflowed.store(true, Ordering::Release);
             tracing::debug!(%path, "a watch is not read fast enough: its events are dropped");
             SessionEvent {
                 kind: EventType::NONE,
@@ -89,19 +89,19 @@ impl Backlog {
         } else {
             event
         };
-        self.waiting.fetch_add(1, Ordering::AcqRel);
+        self.queued.fetch_add(1, Ordering::AcqRel);
         Some(admitted)
     }
 
-    fn taken(&self, event: &SessionEvent) {
-        self.waiting.fetch_sub(1, Ordering::AcqRel);
+    fn on_dequeued(&self, event: &SessionEvent) {
+        self.queued.fetch_sub(1, Ordering::AcqRel);
         if event.kind == EventType::NONE {
-            self.overrun.store(false, Ordering::Release);
+            self.overflowed.store(false, Ordering::Release);
         }
     }
 }
 
-impl Sink {
+impl EventSink {
     fn send(self, event: SessionEvent, path: &Arc<str>) {
         // A receiver that is gone wants to know no more.
         match self {
@@ -117,15 +117,15 @@ impl Sink {
 
 /// Where the events of each watch go. Events come from the session's task, and its end also from whoever speaks in its place.
 #[derive(Debug, Default)]
-pub(crate) struct Sinks(Mutex<HashMap<WatcherId, (Arc<str>, Sink)>>);
+pub(crate) struct EventSinks(Mutex<HashMap<WatcherId, (Arc<str>, EventSink)>>);
 
-impl Sinks {
-    fn lock(&self) -> MutexGuard<'_, HashMap<WatcherId, (Arc<str>, Sink)>> {
+impl EventSinks {
+    fn lock(&self) -> MutexGuard<'_, HashMap<WatcherId, (Arc<str>, EventSink)>> {
         // Each change is one call.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn add(&self, watcher: &Watcher, sink: Sink) {
+    pub(crate) fn add(&self, watcher: &Watcher, sink: EventSink) {
         let entry = (Arc::clone(&watcher.path), sink);
         self.lock().insert(watcher.id, entry);
     }
@@ -136,14 +136,14 @@ impl Sinks {
     }
 
     /// Tells one watch, for the last time if so. A receiver that is gone has its `Unwatch` on the way.
-    pub(crate) fn tell(&self, watcher: WatcherId, event: SessionEvent, last: bool) {
+    pub(crate) fn notify(&self, watcher: WatcherId, event: SessionEvent, last: bool) {
         let sink = if last {
             self.lock().remove(&watcher)
         } else {
             let sinks = self.lock();
             match sinks.get(&watcher) {
-                Some((path, Sink::Stream(sink, backlog))) => {
-                    let sink = Sink::Stream(sink.clone(), Arc::clone(backlog));
+                Some((path, EventSink::Stream(sink, backlog))) => {
+                    let sink = EventSink::Stream(sink.clone(), Arc::clone(backlog));
                     Some((Arc::clone(path), sink))
                 }
                 _ => None,
@@ -156,24 +156,24 @@ impl Sinks {
     }
 
     /// Tells every watch that its session is over.
-    pub(crate) fn expire(&self) {
+    pub(crate) fn expire_all(&self) {
         let mut all = Vec::from_iter(std::mem::take(&mut *self.lock()));
         // In registration order, so that simulations are reproducible.
         all.sort_unstable_by_key(|(id, _)| *id);
         for (_, (path, sink)) in all {
-            let end = SessionEvent {
+            let expired = SessionEvent {
                 kind: EventType::NONE,
                 state: KeeperState::EXPIRED,
                 path: path.to_string(),
                 zxid: None,
             };
-            sink.send(end, &path);
+            sink.send(expired, &path);
         }
     }
 }
 
 #[derive(Debug)]
-enum Source {
+enum EventSource {
     Once(Option<oneshot::Receiver<SessionEvent>>),
     Stream(mpsc::UnboundedReceiver<SessionEvent>, Arc<Backlog>),
 }
@@ -181,24 +181,27 @@ enum Source {
 /// The user's end of a watch. Dropped, it unregisters.
 #[derive(Debug)]
 pub(crate) struct Registration {
-    source: Source,
+    source: EventSource,
     watcher: Option<Watcher>,
     control: mpsc::UnboundedSender<Control>,
 }
 
 impl Registration {
-    pub(crate) fn new(watcher: Watcher, control: mpsc::UnboundedSender<Control>) -> (Self, Sink) {
+    pub(crate) fn new(
+        watcher: Watcher,
+        control: mpsc::UnboundedSender<Control>,
+    ) -> (Self, EventSink) {
         let (sink, source) = if matches!(watcher.kind, WatchKind::Persistent | WatchKind::Recursive)
         {
             let (sink, source) = mpsc::unbounded_channel();
             let backlog = Arc::new(Backlog::new());
             (
-                Sink::Stream(sink, Arc::clone(&backlog)),
-                Source::Stream(source, backlog),
+                EventSink::Stream(sink, Arc::clone(&backlog)),
+                EventSource::Stream(source, backlog),
             )
         } else {
             let (sink, source) = oneshot::channel();
-            (Sink::Once(sink), Source::Once(Some(source)))
+            (EventSink::Once(sink), EventSource::Once(Some(source)))
         };
         let registration = Self {
             source,
@@ -209,9 +212,9 @@ impl Registration {
     }
 
     /// Lets so many events wait, and no more.
-    pub(crate) fn limit(&self, most: usize) {
-        if let Source::Stream(_, backlog) = &self.source {
-            backlog.most.store(most.max(1), Ordering::Relaxed);
+    pub(crate) fn set_capacity(&self, capacity: usize) {
+        if let EventSource::Stream(_, backlog) = &self.source {
+            backlog.capacity.store(capacity.max(1), Ordering::Relaxed);
         }
     }
 
@@ -221,10 +224,10 @@ impl Registration {
         cx: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Option<SessionEvent>> {
         match &mut self.source {
-            Source::Stream(source, backlog) => source
+            EventSource::Stream(source, backlog) => source
                 .poll_recv(cx)
-                .map(|event| event.inspect(|event| backlog.taken(event))),
-            Source::Once(slot) => {
+                .map(|event| event.inspect(|event| backlog.on_dequeued(event))),
+            EventSource::Once(slot) => {
                 let Some(source) = slot else {
                     return std::task::Poll::Ready(None);
                 };

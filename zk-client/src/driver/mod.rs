@@ -6,16 +6,16 @@
 //! A runtime that ends drops the task where it is. What can still be done then, without waiting, is done in `Drop`: the
 //! session is closed at the server, and everybody who asks is told that the client is.
 
-mod act;
-pub(crate) mod farewell;
-pub(crate) mod lane;
+pub(crate) mod dedicated_thread;
+mod dispatch;
 pub(crate) mod mailbox;
-pub(crate) mod own_thread;
 pub(crate) mod publisher;
-pub(crate) mod timekeeper;
+pub(crate) mod request_queue;
+pub(crate) mod shutdown;
 #[cfg(feature = "rustls")]
 pub(crate) mod tls;
 pub(crate) mod transport;
+pub(crate) mod watchdog;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -31,26 +31,26 @@ use tokio::time::{Instant, Sleep};
 use crate::core::{Input, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
-use crate::trust::Trust;
-use farewell::{Farewell, Uses};
-use lane::{Command, Exit, ReplySlot, Request};
+use crate::liveness::Liveness;
 use mailbox::{Control, RawReply};
 use publisher::Publisher;
+use request_queue::{Command, ReplySlot, Request, RequestReceiver};
+use shutdown::{FinalWrite, GuardRegistry};
 use transport::{Connector, Stream};
 
 /// Room for each read, and how much one turn reads at most before it answers.
-const READ_BYTES: usize = 32 * 1024;
-const READ_TURN_BYTES: usize = 512 * 1024;
+const READ_CHUNK_BYTES: usize = 32 * 1024;
+const MAX_READ_BYTES_PER_TURN: usize = 512 * 1024;
 /// How many turns with work may go by before what they left to send is written, in a busy session.
 const MAX_UNWRITTEN_TURNS: u32 = 4;
 /// From so many requests in flight on, more are expected at any moment.
-const BUSY: usize = 16;
+const BUSY_IN_FLIGHT_THRESHOLD: usize = 16;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 enum Connection {
     None,
-    Opening(BoxFuture<std::io::Result<Stream>>),
+    Connecting(BoxFuture<std::io::Result<Stream>>),
     Open(Stream),
 }
 
@@ -63,33 +63,33 @@ pub(crate) struct Driver {
     probe: Option<BoxFuture<(usize, bool)>>,
     /// Attempts so far; successive ones begin with different addresses of a name.
     attempts: usize,
-    requests: Exit,
+    requests: RequestReceiver,
     /// Handles are there, and nobody has closed the client.
-    open: bool,
+    accepting_requests: bool,
     control: mpsc::UnboundedReceiver<Control>,
     /// For the registrations that are handed out.
     control_sender: mpsc::UnboundedSender<Control>,
     /// This turn's, in their order.
-    answers: Vec<(ReplySlot, Result<RawReply, Error>)>,
+    replies: Vec<(ReplySlot, Result<RawReply, Error>)>,
     received: BytesMut,
     /// The connection has taken bytes since it was last flushed.
     unflushed: bool,
     /// Dropped once all is over: that is what they wait for.
-    closers: Vec<oneshot::Sender<Infallible>>,
+    close_waiters: Vec<oneshot::Sender<Infallible>>,
     publisher: Arc<Publisher>,
-    uses: Arc<Uses>,
+    guards: Arc<GuardRegistry>,
     unwritten_turns: u32,
     /// The runtime is gone: no connection can be opened any more.
-    gone: bool,
+    shutting_down: bool,
 }
 
 /// The ends that the task holds.
-pub(crate) struct Ends {
-    pub(crate) requests: Exit,
+pub(crate) struct DriverChannels {
+    pub(crate) requests: RequestReceiver,
     pub(crate) control: mpsc::UnboundedReceiver<Control>,
     pub(crate) control_sender: mpsc::UnboundedSender<Control>,
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) uses: Arc<Uses>,
+    pub(crate) guards: Arc<GuardRegistry>,
 }
 
 impl Driver {
@@ -99,7 +99,7 @@ impl Driver {
         hosts: Arc<[Host]>,
         connector: Connector,
         origin: Instant,
-        ends: Ends,
+        channels: DriverChannels,
     ) -> Self {
         Self {
             core,
@@ -109,18 +109,18 @@ impl Driver {
             connection: Connection::None,
             probe: None,
             attempts: 0,
-            requests: ends.requests,
-            open: true,
-            control: ends.control,
-            control_sender: ends.control_sender,
-            answers: Vec::new(),
+            requests: channels.requests,
+            accepting_requests: true,
+            control: channels.control,
+            control_sender: channels.control_sender,
+            replies: Vec::new(),
             received: BytesMut::new(),
             unflushed: false,
-            closers: Vec::new(),
-            publisher: ends.publisher,
-            uses: ends.uses,
+            close_waiters: Vec::new(),
+            publisher: channels.publisher,
+            guards: channels.guards,
             unwritten_turns: 0,
-            gone: false,
+            shutting_down: false,
         }
     }
 
@@ -128,7 +128,7 @@ impl Driver {
     pub(crate) async fn run(mut self) {
         let mut timer = pin!(tokio::time::sleep_until(self.origin));
         self.handle(Input::Tick);
-        while !self.core.is_over() {
+        while !self.core.is_terminated() {
             self.set_timer(timer.as_mut());
             std::future::poll_fn(|cx| self.poll_turn(cx, timer.as_mut())).await;
             if self.unwritten_turns > 0 {
@@ -137,12 +137,12 @@ impl Driver {
             }
         }
         // What came in too late is answered, not dropped.
-        self.take_last();
+        self.close_and_drain_requests();
     }
 
     fn set_timer(&self, timer: Pin<&mut Sleep>) {
         if let Some(deadline) = self.core.next_deadline() {
-            self.publisher.trust.set_due(deadline.0);
+            self.publisher.liveness.set_next_wake(deadline.0);
             let at = self.origin + Duration::from_millis(deadline.0);
             if timer.deadline() != at {
                 timer.reset(at);
@@ -152,25 +152,25 @@ impl Driver {
 
     /// What a task can do that is dropped where it is: says goodbye, if the connection takes it at once, behind all that
     /// was submitted; and tells everybody.
-    fn leave(&mut self) {
-        self.gone = true;
-        self.publisher.trust.leave();
-        self.handle(Input::Leaving);
-        self.take_last();
-        self.handle(Input::LetGo);
+    fn shut_down(&mut self) {
+        self.shutting_down = true;
+        self.publisher.liveness.set_runtime_shut_down();
+        self.handle(Input::ShuttingDown);
+        self.close_and_drain_requests();
+        self.handle(Input::HandlesDropped);
         if let Connection::Open(stream) = std::mem::replace(&mut self.connection, Connection::None)
         {
             // One of them is the goodbye itself.
-            let outstanding = self.core.owes_many();
-            let last = std::mem::take(self.core.outgoing());
-            match Farewell::new(stream, last, outstanding) {
-                Ok(farewell) => self.uses.leave(farewell),
+            let replies_outstanding = self.core.has_multiple_outstanding();
+            let bytes = std::mem::take(self.core.outgoing());
+            match FinalWrite::new(stream, bytes, replies_outstanding) {
+                Ok(final_write) => self.guards.send_when_unguarded(final_write),
                 Err(error) => {
                     tracing::warn!(%error, "the runtime is gone with the connection: the session ends by its timeout");
                 }
             }
         }
-        self.handle(Input::Gone);
+        self.handle(Input::DriverDropped);
     }
 
     fn now(&self) -> Time {
@@ -181,41 +181,48 @@ impl Driver {
     fn handle(&mut self, input: Input<'_, ReplySlot>) {
         let now = self.now();
         self.core.handle(now, input);
-        self.act();
+        self.dispatch();
     }
 
     /// Takes everything that is ready; pending if nothing more can be.
     fn poll_turn(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
-        self.requests.take_turn();
-        let mut worked = self.update_holding();
+        self.requests.record_turn();
+        let mut progressed = self.update_holding();
         if timer.as_mut().poll(cx).is_ready() {
             self.handle(Input::Tick);
-            worked = true;
+            progressed = true;
         }
-        worked |= self.poll_control(cx);
-        worked |= self.poll_requests(cx);
+        progressed |= self.poll_control(cx);
+        progressed |= self.poll_requests(cx);
         // Otherwise requests may wait that were not looked at.
-        let took_all = self.core.has_room();
-        worked |= self.poll_opening(cx);
+        let drained_requests = self.core.has_capacity();
+        progressed |= self.poll_connect(cx);
         let read = self.poll_read(cx);
-        worked |= read > 0;
-        worked |= self.poll_probe(cx);
+        progressed |= read > 0;
+        progressed |= self.poll_probe(cx);
         // Before anything is written: what is sent may end the session.
-        self.publish_moments();
+        self.publish_deadlines();
         // In a busy session more may be ready already, and goes out with the same write. A lone request does not wait for that.
-        if worked && self.core.in_flight() >= BUSY && self.unwritten_turns < MAX_UNWRITTEN_TURNS {
+        if progressed
+            && self.core.in_flight() >= BUSY_IN_FLIGHT_THRESHOLD
+            && self.unwritten_turns < MAX_UNWRITTEN_TURNS
+        {
             self.unwritten_turns += 1;
         } else {
             self.unwritten_turns = 0;
-            let had_room = self.core.has_room();
-            worked |= self.poll_write(cx);
+            let had_capacity = self.core.has_capacity();
+            progressed |= self.poll_write(cx);
             // What was written may have made room for requests that wait.
-            worked |= !had_room && self.core.has_room();
-            if worked && took_all && read < READ_TURN_BYTES && self.is_at_rest(cx, timer) {
+            progressed |= !had_capacity && self.core.has_capacity();
+            if progressed
+                && drained_requests
+                && read < MAX_READ_BYTES_PER_TURN
+                && self.is_idle(cx, timer)
+            {
                 return Poll::Pending;
             }
         }
-        if worked || self.core.is_over() {
+        if progressed || self.core.is_terminated() {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -224,8 +231,8 @@ impl Driver {
 
     /// Whether the work of a turn that polled everything left nothing to poll anew: then another turn would find nothing. That
     /// is so after most requests and answers.
-    fn is_at_rest(&self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> bool {
-        if self.core.is_over()
+    fn is_idle(&self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> bool {
+        if self.core.is_terminated()
             || self.probe.is_some()
             || !matches!(self.connection, Connection::Open(_))
         {
@@ -237,7 +244,7 @@ impl Driver {
 
     /// Starts or stops the core's quorum heartbeat. Returns true if that was a change.
     fn update_holding(&mut self) -> bool {
-        let holding = self.publisher.trust.is_holding();
+        let holding = self.publisher.liveness.is_holding();
         let changed = holding != self.core.is_holding();
         if changed {
             self.handle(Input::Holding(holding));
@@ -246,90 +253,90 @@ impl Driver {
     }
 
     fn poll_control(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut worked = false;
+        let mut progressed = false;
         while let Poll::Ready(Some(control)) = self.control.poll_recv(cx) {
-            worked = true;
+            progressed = true;
             match control {
                 Control::Unwatch(watcher) => {
                     self.publisher.sinks.remove(watcher.id);
                     self.handle(Input::Unwatch(watcher));
                 }
                 Control::Holding => drop(self.update_holding()),
-                Control::Hosts(hosts) => {
+                Control::UpdateHosts(hosts) => {
                     let now = self.now();
                     // What the clock asks for now names hosts by their numbers in the old list.
                     self.core.handle(now, Input::Tick);
-                    self.act();
+                    self.dispatch();
                     self.probe = None;
                     let names = hosts.iter().map(Host::to_string).collect();
                     self.hosts = hosts;
-                    self.core.handle(now, Input::Hosts(names));
-                    self.act();
+                    self.core.handle(now, Input::UpdateHosts(names));
+                    self.dispatch();
                 }
-                Control::Close(closer) => {
-                    self.closers.push(closer);
+                Control::Close(waiter) => {
+                    self.close_waiters.push(waiter);
                     // What was submitted before the close goes before it.
-                    self.take_last();
+                    self.close_and_drain_requests();
                     self.handle(Input::Close);
                 }
-                Control::Tried(waited_ms, asker) => {
+                Control::UnreachableReason(waited_ms, sender) => {
                     // An asker that went away needs no answer.
-                    let _ = asker.send(self.core.tried(waited_ms));
+                    let _ = sender.send(self.core.unreachable_reason(waited_ms));
                 }
             }
         }
-        worked
+        progressed
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut worked = false;
-        while self.open && self.core.has_room() {
+        let mut progressed = false;
+        while self.accepting_requests && self.core.has_capacity() {
             let Poll::Ready(more) = self.requests.poll_ready(cx) else {
                 break;
             };
-            worked = true;
+            progressed = true;
             let now = self.now();
             // What the clock says comes first, so that a loss is counted before these are looked at.
             self.core.handle(now, Input::Tick);
-            self.act();
+            self.dispatch();
             if more {
-                while self.core.has_room()
+                while self.core.has_capacity()
                     && let Some((command, slot, bytes)) = self.requests.next()
                 {
-                    let (trust, answers) = (&self.publisher.trust, &mut self.answers);
-                    submit(&mut self.core, trust, now, command, slot, bytes, answers);
+                    let (liveness, replies) = (&self.publisher.liveness, &mut self.replies);
+                    submit(&mut self.core, liveness, now, command, slot, bytes, replies);
                 }
             } else {
                 // The last handle is gone, or the client is being closed.
-                self.open = false;
-                self.core.handle(now, Input::LetGo);
+                self.accepting_requests = false;
+                self.core.handle(now, Input::HandlesDropped);
             }
-            self.act();
+            self.dispatch();
         }
-        worked
+        progressed
     }
 
     /// Lets nothing more in and takes what is there.
-    fn take_last(&mut self) {
+    fn close_and_drain_requests(&mut self) {
         self.requests.close();
         let now = self.now();
         self.core.handle(now, Input::Tick);
-        self.act();
-        while let Some((command, slot, bytes)) = self.requests.last() {
-            let (trust, answers) = (&self.publisher.trust, &mut self.answers);
-            submit(&mut self.core, trust, now, command, slot, bytes, answers);
+        self.dispatch();
+        while let Some((command, slot, bytes)) = self.requests.next_or_fetch() {
+            let (liveness, replies) = (&self.publisher.liveness, &mut self.replies);
+            submit(&mut self.core, liveness, now, command, slot, bytes, replies);
         }
-        self.act();
+        self.dispatch();
     }
 
-    fn poll_opening(&mut self, cx: &mut Context<'_>) -> bool {
-        let Connection::Opening(opening) = &mut self.connection else {
+    fn poll_connect(&mut self, cx: &mut Context<'_>) -> bool {
+        let Connection::Connecting(connecting) = &mut self.connection else {
             return false;
         };
-        let Poll::Ready(opened) = opening.as_mut().poll(cx) else {
+        let Poll::Ready(result) = connecting.as_mut().poll(cx) else {
             return false;
         };
-        match opened {
+        match result {
             Ok(transport) => {
                 self.connection = Connection::Open(transport);
                 self.unflushed = false;
@@ -343,15 +350,16 @@ impl Driver {
         true
     }
 
-    /// Returns how much was read. From [`READ_TURN_BYTES`] on there may be more.
+    /// Returns how much was read. From [`MAX_READ_BYTES_PER_TURN`] on there may be more.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> usize {
         let mut total = 0;
-        while total < READ_TURN_BYTES
+        while total < MAX_READ_BYTES_PER_TURN
             && let Connection::Open(transport) = &mut self.connection
         {
             // Room grows with what has come, not with what was announced.
-            if self.received.capacity() - self.received.len() < READ_BYTES / 4 {
-                self.received.reserve(READ_BYTES.max(self.received.len()));
+            if self.received.capacity() - self.received.len() < READ_CHUNK_BYTES / 4 {
+                self.received
+                    .reserve(READ_CHUNK_BYTES.max(self.received.len()));
             }
             let read = pin!(transport.read_buf(&mut self.received)).poll(cx);
             match read {
@@ -362,14 +370,14 @@ impl Driver {
                     self.core.handle(now, Input::Received(&mut self.received));
                     if self.core.session_expiry().is_some() {
                         // Whoever gets an answer finds what it shows of the session.
-                        self.publish_moments();
+                        self.publish_deadlines();
                     }
-                    self.act();
+                    self.dispatch();
                 }
-                Poll::Ready(end) => {
+                Poll::Ready(result) => {
                     total += 1;
                     self.connection = Connection::None;
-                    self.handle(ended(end));
+                    self.handle(disconnect_input(result));
                 }
             }
         }
@@ -397,9 +405,9 @@ impl Driver {
             match written {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(count)) if count > 0 => self.unflushed = true,
-                Poll::Ready(end) => {
+                Poll::Ready(result) => {
                     self.connection = Connection::None;
-                    self.handle(ended(end));
+                    self.handle(disconnect_input(result));
                     return true;
                 }
             }
@@ -420,30 +428,30 @@ impl Driver {
     }
 
     /// Until when the session can be relied on, as far as the core knows now.
-    fn publish_moments(&mut self) {
-        let standstill_ms = self.core.standstill_ms();
-        self.publisher.trust.set_standstill(standstill_ms);
-        let declared_over = self.publisher.trust.set(
-            ms(self.core.session_doubt()),
-            ms(self.core.session_unsafe()),
-            ms(self.core.session_expiry()),
+    fn publish_deadlines(&mut self) {
+        let stall_ms = self.core.stall_ms();
+        self.publisher.liveness.set_stall(stall_ms);
+        let declared_expired = self.publisher.liveness.set_deadlines(
+            deadline_ms(self.core.health_deadline()),
+            deadline_ms(self.core.safety_deadline()),
+            deadline_ms(self.core.session_expiry()),
         );
-        if declared_over {
+        if declared_expired {
             // The task did not run in time; what others were told in its place counts.
-            self.core.handle(self.now(), Input::DeclaredOver);
+            self.core.handle(self.now(), Input::DeclaredExpired);
         }
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        if self.core.is_over() {
+        if self.core.is_terminated() {
             return;
         }
         // Wakers and streams of the user's own may not bear to be used here, and a panic while another one ends the runtime
         // would end the process.
-        let left = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.leave()));
-        if left.is_err() {
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.shut_down()));
+        if result.is_err() {
             tracing::error!("a session could not be closed: it ends by its timeout");
         }
     }
@@ -452,26 +460,26 @@ impl Drop for Driver {
 /// Gives a command to the core, which says what becomes of a request that others were lost before.
 fn submit(
     core: &mut SessionCore<ReplySlot>,
-    trust: &Trust,
+    liveness: &Liveness,
     now: Time,
     command: Command,
     slot: ReplySlot,
     bytes: &[u8],
-    answers: &mut Vec<(ReplySlot, Result<RawReply, Error>)>,
+    replies: &mut Vec<(ReplySlot, Result<RawReply, Error>)>,
 ) {
     let input = match command {
         Command::Submit(request, body) => {
             let Request {
                 op,
                 watch,
-                losses,
-                only_in,
+                loss_count,
+                pinned_session,
             } = request;
             let (watch, path) = watch.unzip();
-            if losses != trust.losses()
-                && let Some(error) = core.loss(op, path.as_deref())
+            if loss_count != liveness.loss_count()
+                && let Some(error) = core.error_after_loss(op, path.as_deref())
             {
-                answers.push((slot, Err(error)));
+                replies.push((slot, Err(error)));
                 return;
             }
             let submission = Submission {
@@ -479,7 +487,7 @@ fn submit(
                 path,
                 body: bytes[body].into(),
                 watch,
-                only_in,
+                pinned_session,
             };
             Input::Submit(submission, slot)
         }
@@ -489,8 +497,8 @@ fn submit(
 }
 
 /// How a transport ended.
-fn ended(end: std::io::Result<usize>) -> Input<'static, ReplySlot> {
-    match end {
+fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot> {
+    match result {
         Ok(_) => Input::Disconnected("the server closed the connection".to_owned()),
         // TLS has words for a refusal; TCP has none.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -501,6 +509,6 @@ fn ended(end: std::io::Result<usize>) -> Input<'static, ReplySlot> {
 }
 
 /// A moment of the core as the number it is shared by; `u64::MAX` for none.
-fn ms(at: Option<Time>) -> u64 {
+fn deadline_ms(at: Option<Time>) -> u64 {
     at.map_or(u64::MAX, |at| at.0)
 }

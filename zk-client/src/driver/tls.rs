@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage,
 };
 
-use super::transport::{Stream, tcp};
+use super::transport::{Stream, connect_tcp};
 use crate::hosts::Host;
 
 /// What all connections of a client have in common.
@@ -30,25 +30,25 @@ impl Tls {
     pub(crate) async fn open(
         self,
         host: Host,
-        allowed: Duration,
-        first: usize,
+        timeout: Duration,
+        first_address: usize,
     ) -> io::Result<Stream> {
         let name = ServerName::try_from(host.name.clone()).map_err(|_| {
             let text = format!("{:?} is a name that no certificate can have", host.name);
             io::Error::new(io::ErrorKind::InvalidInput, text)
         })?;
-        let stream = tcp(host, allowed, first).await?;
+        let stream = connect_tcp(host, timeout, first_address).await?;
         match self.0.connect(name, stream).await {
-            Ok(stream) => Ok(Stream::Custom(Box::new(Encrypted(stream)))),
-            Err(error) => Err(refused(error)),
+            Ok(stream) => Ok(Stream::Custom(Box::new(TlsTransport(stream)))),
+            Err(error) => Err(explain_tls_error(error)),
         }
     }
 }
 
 /// A connection after the handshake of the client's side. With TLS 1.3 the server may still refuse the client's certificate.
-struct Encrypted(TlsStream<Stream>);
+struct TlsTransport(TlsStream<Stream>);
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for TlsTransport {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -59,13 +59,13 @@ impl AsyncRead for Encrypted {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Poll::Ready(Ok(()))
             }
-            Poll::Ready(Err(error)) => Poll::Ready(Err(refused(error))),
+            Poll::Ready(Err(error)) => Poll::Ready(Err(explain_tls_error(error))),
             read => read,
         }
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for TlsTransport {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -85,7 +85,7 @@ impl AsyncWrite for Encrypted {
 
 /// Says what one side had against the other. There is nothing left to guess then, which [`PermissionDenied`](io::ErrorKind::PermissionDenied) stands
 /// for.
-fn refused(error: io::Error) -> io::Error {
+fn explain_tls_error(error: io::Error) -> io::Error {
     use AlertDescription as Alert;
     let denied = |text: String| io::Error::new(io::ErrorKind::PermissionDenied, text);
     let plain = "the server does not take TLS on this port";
@@ -106,10 +106,10 @@ fn refused(error: io::Error) -> io::Error {
             "the server refuses the certificate of this client, or wants one ({alert:?})"
         )),
         Some(Error::InvalidCertificate(
-            why @ (CertificateError::NotValidForName
+            reason @ (CertificateError::NotValidForName
             | CertificateError::NotValidForNameContext { .. }),
         )) => denied(format!(
-            "the server's certificate is for somebody else: {why}; the host of the connect string has to be in its subjectAltName"
+            "the server's certificate is for somebody else: {reason}; the host of the connect string has to be in its subjectAltName"
         )),
         Some(reason) => denied(format!("TLS failed: {reason}")),
         // To a server without TLS the first bytes are the length of a frame that is too long.

@@ -16,7 +16,7 @@ use super::tls::Tls;
 use crate::hosts::Host;
 
 /// How long a server may take to say whether it is read-only (client-protocol, 15.7).
-const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A byte stream to a server, both ways.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -69,7 +69,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-type Opening = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
+type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
 
 /// Opens transports.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ pub(crate) enum Connector {
     Tcp,
     #[cfg(feature = "rustls")]
     Tls(Tls),
-    Custom(Arc<dyn Fn(Host) -> Opening + Send + Sync>),
+    Custom(Arc<dyn Fn(Host) -> ConnectFuture + Send + Sync>),
 }
 
 impl fmt::Debug for Connector {
@@ -99,34 +99,39 @@ impl Connector {
         T: Transport + 'static,
     {
         Self::Custom(Arc::new(move |host| {
-            let opening = connect(host);
-            Box::pin(async move { Ok(Stream::Custom(Box::new(opening.await?))) })
+            let connecting = connect(host);
+            Box::pin(async move { Ok(Stream::Custom(Box::new(connecting.await?))) })
         }))
     }
 
-    /// Opens a transport; the caller drops the future when it takes longer than `allowed`.
-    pub(crate) fn open(&self, host: Host, allowed: Duration, first: usize) -> Opening {
+    /// Opens a transport; the caller drops the future when it takes longer than `timeout`.
+    pub(crate) fn open(
+        &self,
+        host: Host,
+        timeout: Duration,
+        first_address: usize,
+    ) -> ConnectFuture {
         match self {
-            Self::Tcp => Box::pin(tcp(host, allowed, first)),
+            Self::Tcp => Box::pin(connect_tcp(host, timeout, first_address)),
             #[cfg(feature = "rustls")]
-            Self::Tls(tls) => Box::pin(tls.clone().open(host, allowed, first)),
+            Self::Tls(tls) => Box::pin(tls.clone().open(host, timeout, first_address)),
             Self::Custom(connect) => connect(host),
         }
     }
 
     /// Whether the server takes writes; no answer counts as no.
     pub(crate) async fn probe(self, host: Host) -> bool {
-        let asked = async {
-            let mut stream = self.open(host, PROBE_PATIENCE, 0).await?;
+        let query = async {
+            let mut stream = self.open(host, PROBE_TIMEOUT, 0).await?;
             stream.write_all(b"isro").await?;
             stream.flush().await?;
-            let mut answer = Vec::new();
+            let mut reply = Vec::new();
             // "rw" or "ro", maybe with a line end.
-            stream.take(16).read_to_end(&mut answer).await?;
-            io::Result::Ok(answer.trim_ascii() == b"rw")
+            stream.take(16).read_to_end(&mut reply).await?;
+            io::Result::Ok(reply.trim_ascii() == b"rw")
         };
         matches!(
-            tokio::time::timeout(PROBE_PATIENCE, asked).await,
+            tokio::time::timeout(PROBE_TIMEOUT, query).await,
             Ok(Ok(true))
         )
     }
@@ -134,20 +139,24 @@ impl Connector {
 
 /// Whether tokio's time stands still in this runtime.
 pub(crate) fn time_is_paused() -> bool {
-    let shown = || tokio::time::Instant::now();
-    let (before, first) = (Instant::now(), shown());
+    let tokio_now = || tokio::time::Instant::now();
+    let (before, first) = (Instant::now(), tokio_now());
     // Most often it is the system's time, and that is seen at once.
     if before <= first.into_std() && first.into_std() <= Instant::now() {
         return false;
     }
     // Time that was paused once and runs again differs from the system's, and moves with it.
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_micros(1) {}
-    shown() == first
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_micros(1) {}
+    tokio_now() == first
 }
 
 /// Resolves the name anew, each time: servers move.
-pub(super) async fn tcp(host: Host, allowed: Duration, first: usize) -> io::Result<Stream> {
+pub(super) async fn connect_tcp(
+    host: Host,
+    timeout: Duration,
+    first_address: usize,
+) -> io::Result<Stream> {
     if time_is_paused() {
         // Tokio moves paused time on while sockets wait, so that every timeout is over before a server can answer.
         return Err(io::Error::new(
@@ -165,31 +174,33 @@ pub(super) async fn tcp(host: Host, allowed: Duration, first: usize) -> io::Resu
             format!("{host} has no address"),
         ));
     }
-    Ok(Stream::Tcp(connect_any(addresses, allowed, first).await?))
+    Ok(Stream::Tcp(
+        connect_any(addresses, timeout, first_address).await?,
+    ))
 }
 
 /// Tries the addresses of a name in turn, from the `first` on (modulo their number), each with its share of the time.
 async fn connect_any(
     mut addresses: Vec<SocketAddr>,
-    allowed: Duration,
-    first: usize,
+    timeout: Duration,
+    first_address: usize,
 ) -> io::Result<TcpStream> {
     let count = addresses.len().max(1);
-    addresses.rotate_left(first % count);
-    let share = allowed / u32::try_from(count).unwrap_or(u32::MAX);
-    let mut last = None;
+    addresses.rotate_left(first_address % count);
+    let per_address_timeout = timeout / u32::try_from(count).unwrap_or(u32::MAX);
+    let mut last_error = None;
     for address in addresses {
-        match tokio::time::timeout(share, TcpStream::connect(address)).await {
+        match tokio::time::timeout(per_address_timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 // Requests are written in batches; waiting for more would only delay them.
                 stream.set_nodelay(true)?;
                 return Ok(stream);
             }
-            Ok(Err(error)) => last = Some(error),
-            Err(_) => last = Some(io::ErrorKind::TimedOut.into()),
+            Ok(Err(error)) => last_error = Some(error),
+            Err(_) => last_error = Some(io::ErrorKind::TimedOut.into()),
         }
     }
-    Err(last.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+    Err(last_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
 }
 
 #[cfg(test)]
@@ -207,19 +218,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fs_c13_attempts_begin_with_one_address_of_a_name_after_the_other_and_pass_over_dead_ones()
-     {
+    async fn fs_c13_attempts_rotate_through_addresses_and_skip_dead_ones() {
         let (_one, one) = listener(Ipv4Addr::LOCALHOST).await;
         let (_two, two) = listener(Ipv4Addr::LOCALHOST).await;
         let (closed, dead) = listener(Ipv4Addr::LOCALHOST).await;
         drop(closed);
-        let allowed = Duration::from_secs(10);
-        let name = vec![one, dead, two];
-        for (first, reached) in [(0, one), (1, two), (2, two), (3, one), (usize::MAX, one)] {
-            let stream = connect_any(name.clone(), allowed, first).await.unwrap();
-            assert_eq!(stream.peer_addr().unwrap(), reached, "attempt {first}");
+        let timeout = Duration::from_secs(10);
+        let addresses = vec![one, dead, two];
+        for (first_address, reached) in [(0, one), (1, two), (2, two), (3, one), (usize::MAX, one)]
+        {
+            let stream = connect_any(addresses.clone(), timeout, first_address)
+                .await
+                .unwrap();
+            assert_eq!(
+                stream.peer_addr().unwrap(),
+                reached,
+                "attempt {first_address}"
+            );
         }
-        let refused = connect_any(vec![dead], allowed, 0).await.unwrap_err();
+        let refused = connect_any(vec![dead], timeout, 0).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -9,7 +9,7 @@ use zk_proto::{Acl, OpCode, Stat};
 
 use super::call::{Call, ViewPath};
 use super::create_options::CreateOptionsError;
-use super::explain::answer;
+use super::explain::await_reply;
 use super::into_future;
 use super::multi::ANY_VERSION;
 use crate::client::Client;
@@ -51,7 +51,7 @@ impl<'a> GetAcl<'a> {
     pub async fn send(self) -> Result<AclList, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_ACL, self.path)?;
         let call = Call::read(self.client, OpCode::GET_ACL, Some(&path));
-        let reply = answer!(self.client, call.send(&path.request()));
+        let reply = await_reply!(self.client, call.send(&path.request()));
         let AclResponse { acl, stat } = reply.decode("AclResponse")?;
         Ok(AclList {
             acl: acl.unwrap_or_default(),
@@ -117,19 +117,19 @@ impl<'a> SetAcl<'a> {
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_ACL, self.path)?;
         if self.acl.is_empty() {
-            return Err(Error::refused(
+            return Err(Error::invalid_request(
                 OpCode::SET_ACL,
-                path.shown(),
+                path.client_path(),
                 CreateOptionsError::AclEmpty,
             ));
         }
         let request = SetAclRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             acl: Some(self.acl),
             version: self.version,
         };
         let call = Call::new(self.client, OpCode::SET_ACL, Some(&path));
-        let reply = answer!(self.client, call.send(&request), self.version);
+        let reply = await_reply!(self.client, call.send(&request), self.version);
         Ok(reply.decode::<StatResponse>("StatResponse")?.stat)
     }
 }

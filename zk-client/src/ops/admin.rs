@@ -9,14 +9,14 @@ use zk_proto::{ErrorCode, OpCode, ZPathBuf, session};
 
 use super::call::{Call, NoBody, ViewPath};
 use super::data::NodeData;
-use super::explain::answer;
+use super::explain::await_reply;
 use super::into_future;
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
 
 /// Where the ensemble keeps its configuration; not subject to any chroot.
-pub(crate) const CONFIG: &str = "/zookeeper/config";
+pub(crate) const CONFIG_PATH: &str = "/zookeeper/config";
 
 /// One identity of the connection, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub enum WatcherType {
 }
 
 impl WatcherType {
-    fn on_the_wire(self) -> session::WatcherType {
+    fn to_wire(self) -> session::WatcherType {
         match self {
             Self::Children => session::WatcherType::CHILDREN,
             Self::Data => session::WatcherType::DATA,
@@ -94,14 +94,14 @@ impl Client {
     ) -> Result<Vec<ZPathBuf>, Error> {
         let path = ViewPath::new(self, OpCode::GET_EPHEMERALS, path.into_path())?;
         let call = Call::read(self, OpCode::GET_EPHEMERALS, Some(&path));
-        let reply = answer!(self, call.send(&path.request()));
+        let reply = await_reply!(self, call.send(&path.request()));
         let EphemeralsResponse { ephemerals } = reply.decode("EphemeralsResponse")?;
         let paths = ephemerals.unwrap_or_default();
         let inside = paths.iter().filter_map(|found| {
-            let found = self.view().strip_inside(found.or_empty())?;
-            let below = path.shown() == "/"
+            let found = self.view().try_strip_root(found.or_empty())?;
+            let below = path.client_path() == "/"
                 || found
-                    .strip_prefix(path.shown())
+                    .strip_prefix(path.client_path())
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
             below.then(|| reply.checked_path(found))
         });
@@ -121,7 +121,7 @@ impl Client {
     pub async fn get_all_children_number<'p>(&self, path: impl IntoPath<'p>) -> Result<i32, Error> {
         let path = ViewPath::new(self, OpCode::GET_ALL_CHILDREN_NUMBER, path.into_path())?;
         let call = Call::read(self, OpCode::GET_ALL_CHILDREN_NUMBER, Some(&path));
-        let reply = answer!(self, call.send(&path.request()));
+        let reply = await_reply!(self, call.send(&path.request()));
         Ok(reply.decode::<TotalResponse>("TotalResponse")?.total_number)
     }
 
@@ -163,11 +163,13 @@ impl Client {
     /// Safe.
     #[doc(alias = "getConfig")]
     pub async fn get_config(&self) -> Result<NodeData, Error> {
-        let path = ViewPath::absolute(CONFIG);
+        let path = ViewPath::absolute(CONFIG_PATH);
         let call = Call::read(self, OpCode::GET_DATA, Some(&path));
-        let answered = call.send(&path.unwatched()).await;
+        let result = call.send(&path.unwatched_request()).await;
         // No chroot counts here.
-        NodeData::read(&answered.map_err(|error| self.identified(error).of_method("get_config"))?)
+        NodeData::from_reply(
+            &result.map_err(|error| self.add_identity_hint(error).with_method("get_config"))?,
+        )
     }
 
     /// Changes the ensemble's membership; see [`Reconfig`].
@@ -199,8 +201,8 @@ impl Client {
     ) -> Result<bool, Error> {
         let path = ViewPath::new(self, OpCode::CHECK_WATCHES, path.into_path())?;
         let request = WatcherTypeRequest {
-            path: path.full().into(),
-            watcher_type: kind.on_the_wire(),
+            path: path.server_path().into(),
+            watcher_type: kind.to_wire(),
         };
         match Call::read(self, OpCode::CHECK_WATCHES, Some(&path))
             .send(&request)
@@ -274,10 +276,10 @@ impl<'a> Reconfig<'a> {
             cur_config_id: self.from_config,
         };
         let call = Call::new(self.client, OpCode::RECONFIG, None);
-        let answered = call.send(&request).await;
-        NodeData::read(&answered.map_err(|error| {
-            let error = error.asked_for(self.from_config);
-            self.client.identified(error)
+        let result = call.send(&request).await;
+        NodeData::from_reply(&result.map_err(|error| {
+            let error = error.with_expected_version(self.from_config);
+            self.client.add_identity_hint(error)
         })?)
     }
 }

@@ -18,24 +18,24 @@ use zk_proto::{CreateMode, ErrorCode, OpCode, SessionId, ZPathBuf, Zxid};
 use super::BoxFuture;
 use crate::client::Client;
 use crate::core::WatchKind;
-use crate::driver::lane::{Permit, Refusal, Request, Ticket};
 use crate::driver::mailbox::{RawReply, Registration};
+use crate::driver::request_queue::{PendingReply, Permit, Request, TryReserveError};
 use crate::error::{Error, Outcome};
-use crate::retry::{Budget, Repeat, Retries, Verdict};
-use crate::schema::Act;
-use crate::view::check;
+use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
+use crate::schema::SchemaAction;
+use crate::view::validate_path;
 
 /// A checked path of a view: as its user writes it, and as the server knows it.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewPath<'p> {
-    full: Cow<'p, str>,
-    /// How much of `full` is the view's root.
-    root: usize,
+    server_path: Cow<'p, str>,
+    /// How much of `server_path` is the view's root.
+    root_len: usize,
 }
 
 impl<'p> ViewPath<'p> {
     pub(crate) fn new(client: &Client, op: OpCode, path: Cow<'p, str>) -> Result<Self, Error> {
-        Self::checked(client, op, path, false)
+        Self::validate(client, op, path, false)
     }
 
     /// For creates: a sequential one is checked with a digit at its end.
@@ -45,42 +45,47 @@ impl<'p> ViewPath<'p> {
         path: Cow<'p, str>,
         mode: CreateMode,
     ) -> Result<Self, Error> {
-        Self::checked(client, op, path, mode.is_sequential())
+        Self::validate(client, op, path, mode.is_sequential())
     }
 
-    fn checked(
+    fn validate(
         client: &Client,
         op: OpCode,
         path: Cow<'p, str>,
         sequential: bool,
     ) -> Result<Self, Error> {
-        check(&path, sequential).map_err(|error| Error::bad_path(op, error))?;
+        validate_path(&path, sequential).map_err(|error| Error::bad_path(op, error))?;
         Ok(Self {
-            full: client.view().full(path, sequential),
-            root: client.view().root_len(),
+            server_path: client.view().server_path(path, sequential),
+            root_len: client.view().root_len(),
         })
     }
 
     /// A path that is absolute for the server, in whatever view.
     pub(crate) fn absolute(path: &'static str) -> Self {
         Self {
-            full: Cow::Borrowed(path),
-            root: 0,
+            server_path: Cow::Borrowed(path),
+            root_len: 0,
         }
     }
 
     /// Refuses what the view's schemas do not allow.
-    pub(crate) fn allow(&self, client: &Client, op: OpCode, act: Act<'_>) -> Result<(), Error> {
-        let allowed = client.view().allows(self.shown(), act);
-        allowed.map_err(|violation| Error::refused(op, self.shown(), violation))
+    pub(crate) fn check_schema(
+        &self,
+        client: &Client,
+        op: OpCode,
+        action: SchemaAction<'_>,
+    ) -> Result<(), Error> {
+        let allowed = client.view().check_schema(self.client_path(), action);
+        allowed.map_err(|violation| Error::invalid_request(op, self.client_path(), violation))
     }
 
-    pub(crate) fn full(&self) -> &str {
-        &self.full
+    pub(crate) fn server_path(&self) -> &str {
+        &self.server_path
     }
 
-    pub(crate) fn shown(&self) -> &str {
-        match &self.full[self.root..] {
+    pub(crate) fn client_path(&self) -> &str {
+        match &self.server_path[self.root_len..] {
             "" => "/",
             below => below,
         }
@@ -89,14 +94,14 @@ impl<'p> ViewPath<'p> {
     /// A request that is this path and nothing else.
     pub(crate) fn request(&self) -> PathRequest<'_> {
         PathRequest {
-            path: self.full().into(),
+            path: self.server_path().into(),
         }
     }
 
     /// A read of this path that leaves no watch.
-    pub(crate) fn unwatched(&self) -> PathWatchRequest<'_> {
+    pub(crate) fn unwatched_request(&self) -> PathWatchRequest<'_> {
         PathWatchRequest {
-            path: self.full().into(),
+            path: self.server_path().into(),
             watch: false,
         }
     }
@@ -115,9 +120,9 @@ pub(crate) struct Call<'a> {
     client: &'a Client,
     op: OpCode,
     path: Option<&'a ViewPath<'a>>,
-    repeat: Repeat,
+    retry_when: RetryWhen,
     /// Whether anything is done that an error has to speak of.
-    changes: bool,
+    is_write: bool,
     watch: Option<WatchKind>,
 }
 
@@ -128,8 +133,8 @@ impl<'a> Call<'a> {
             client,
             op,
             path,
-            repeat: Repeat::IfNotDone,
-            changes: true,
+            retry_when: RetryWhen::IfNotDone,
+            is_write: true,
             watch: None,
         }
     }
@@ -137,8 +142,8 @@ impl<'a> Call<'a> {
     /// A request that changes nothing.
     pub(crate) fn read(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
-            repeat: Repeat::Always,
-            changes: false,
+            retry_when: RetryWhen::Always,
+            is_write: false,
             ..Self::new(client, op, path)
         }
     }
@@ -151,53 +156,53 @@ impl<'a> Call<'a> {
         }
     }
 
-    pub(crate) fn repeat(self, repeat: Repeat) -> Self {
-        Self { repeat, ..self }
+    pub(crate) fn retry_when(self, retry_when: RetryWhen) -> Self {
+        Self { retry_when, ..self }
     }
 
     /// Sends until answered, as the view's retries say.
-    pub(crate) fn send<'s, R: Encode + Sync>(self, request: &'s R) -> Sending<'a, 's, R>
+    pub(crate) fn send<'s, R: Encode + Sync>(self, request: &'s R) -> CallFuture<'a, 's, R>
     where
         'a: 's,
     {
         let retries = self.client.view().retries();
-        if matches!(retries, Retries::Off) {
+        if matches!(retries, RetryMode::Off) {
             return self.attempt(None, request);
         }
-        let begun = retries.begin();
+        let started_at = retries.start_time();
         // The first attempt is all that most requests need.
-        Sending {
-            again: Some((self, request, begun)),
-            ..self.attempt(retries.deadline(begun), request)
+        CallFuture {
+            retry_state: Some((self, request, started_at)),
+            ..self.attempt(retries.deadline(started_at), request)
         }
     }
 
     /// The same within the budget of a larger operation.
-    pub(crate) async fn send_in<R: Encode + Sync>(
+    pub(crate) async fn send_with_budget<R: Encode + Sync>(
         self,
-        budget: &mut Budget,
+        budget: &mut RetryBudget,
         request: &R,
     ) -> Result<Reply<'a>, Error> {
-        match self.once(budget, request).await {
+        match self.send_once(budget, request).await {
             Ok(reply) => Ok(reply),
-            Err(error) => self.send_again(budget, request, error).await,
+            Err(error) => self.retry(budget, request, error).await,
         }
     }
 
     /// After a first attempt that ended with `error`.
-    async fn send_again<R: Encode + Sync>(
+    async fn retry<R: Encode + Sync>(
         self,
-        budget: &mut Budget,
+        budget: &mut RetryBudget,
         request: &R,
         mut error: Error,
     ) -> Result<Reply<'a>, Error> {
-        let mut unsure = false;
+        let mut maybe_applied = false;
         loop {
-            unsure |= self.changes && error.outcome() != Outcome::NotDone;
-            if let Verdict::GiveUp(error) = budget.next(error, self.repeat).await {
-                return Err(error.after(unsure));
+            maybe_applied |= self.is_write && error.outcome() != Outcome::NotDone;
+            if let RetryDecision::GiveUp(error) = budget.backoff(error, self.retry_when).await {
+                return Err(error.with_earlier_attempts(maybe_applied));
             }
-            error = match self.once(budget, request).await {
+            error = match self.send_once(budget, request).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -205,11 +210,11 @@ impl<'a> Call<'a> {
     }
 
     /// Sends once, at most until the budget's deadline.
-    pub(crate) fn once<'s, R: Encode + Sync>(
+    pub(crate) fn send_once<'s, R: Encode + Sync>(
         &self,
-        budget: &Budget,
+        budget: &RetryBudget,
         request: &'s R,
-    ) -> Sending<'a, 's, R>
+    ) -> CallFuture<'a, 's, R>
     where
         'a: 's,
     {
@@ -220,7 +225,7 @@ impl<'a> Call<'a> {
         &self,
         deadline: Option<Instant>,
         request: &'s R,
-    ) -> Sending<'a, 's, R>
+    ) -> CallFuture<'a, 's, R>
     where
         'a: 's,
     {
@@ -228,38 +233,38 @@ impl<'a> Call<'a> {
         let span = tracing::debug_span!(
             "zk_request",
             op = %self.op,
-            path = self.path.map(ViewPath::shown),
+            path = self.path.map(ViewPath::client_path),
             session = tracing::field::Empty,
             xid = tracing::field::Empty,
             zxid = tracing::field::Empty,
         );
-        let submitted = Submitted::new(self, request);
+        let attempt = Attempt::new(self, request);
         // Where nobody looks and nothing ends it early, a request is no more than its place in the lane.
         if span.is_disabled() && deadline.is_none() {
-            return Sending {
-                way: Way::Short(submitted),
-                again: None,
+            return CallFuture {
+                inner: CallFutureInner::Inline(attempt),
+                retry_state: None,
             };
         }
-        Sending::long(watched(submitted, deadline, span))
+        CallFuture::boxed(instrumented_attempt(attempt, deadline, span))
     }
 }
 
 /// One attempt with all that most do without: a deadline, a span.
-async fn watched<'a, R: Encode + Sync>(
-    submitted: Submitted<'a, '_, R>,
+async fn instrumented_attempt<'a, R: Encode + Sync>(
+    attempt: Attempt<'a, '_, R>,
     deadline: Option<Instant>,
     span: Span,
 ) -> Result<Reply<'a>, Error> {
-    let (op, path) = (submitted.call.op, submitted.call.path);
-    let submitted = submitted.instrument(span.clone());
-    let answered = match deadline {
-        None => submitted.await,
-        Some(at) => tokio::time::timeout_at(at, submitted)
+    let (op, path) = (attempt.call.op, attempt.call.path);
+    let attempt = attempt.instrument(span.clone());
+    let result = match deadline {
+        None => attempt.await,
+        Some(at) => tokio::time::timeout_at(at, attempt)
             .await
-            .unwrap_or_else(|_| Err(Error::deadline_exceeded(op, shown(path)))),
+            .unwrap_or_else(|_| Err(Error::deadline_exceeded(op, owned_client_path(path)))),
     };
-    match &answered {
+    match &result {
         Ok(Reply { raw, .. }) => {
             span.record("session", tracing::field::debug(raw.session));
             span.record("xid", raw.xid.0);
@@ -267,149 +272,158 @@ async fn watched<'a, R: Encode + Sync>(
         }
         Err(error) => tracing::debug!(parent: &span, %error, "failed"),
     }
-    answered
+    result
 }
 
-fn shown(path: Option<&ViewPath<'_>>) -> Option<String> {
-    path.map(|path| path.shown().to_owned())
+fn owned_client_path(path: Option<&ViewPath<'_>>) -> Option<String> {
+    path.map(|path| path.client_path().to_owned())
 }
 
 /// A request under way: the future of [`Call::send`].
 #[must_use = "a request is sent when it is first polled"]
-pub(crate) struct Sending<'a, 's, R> {
-    way: Way<'a, 's, R>,
+pub(crate) struct CallFuture<'a, 's, R> {
+    inner: CallFutureInner<'a, 's, R>,
     /// What is sent again if the first attempt fails, and when the call began, if that matters.
-    again: Option<(Call<'a>, &'s R, Option<Instant>)>,
+    retry_state: Option<(Call<'a>, &'s R, Option<Instant>)>,
 }
 
-enum Way<'a, 's, R> {
-    Short(Submitted<'a, 's, R>),
-    Long(BoxFuture<'s, Result<Reply<'a>, Error>>),
+enum CallFutureInner<'a, 's, R> {
+    Inline(Attempt<'a, 's, R>),
+    Boxed(BoxFuture<'s, Result<Reply<'a>, Error>>),
 }
 
-impl<'a, 's, R> Sending<'a, 's, R> {
-    fn long(way: impl Future<Output = Result<Reply<'a>, Error>> + Send + 's) -> Self {
+impl<'a, 's, R> CallFuture<'a, 's, R> {
+    fn boxed(future: impl Future<Output = Result<Reply<'a>, Error>> + Send + 's) -> Self {
         Self {
-            way: Way::Long(Box::pin(way)),
-            again: None,
+            inner: CallFutureInner::Boxed(Box::pin(future)),
+            retry_state: None,
         }
     }
 }
 
-impl<'a: 's, 's, R: Encode + Sync> Future for Sending<'a, 's, R> {
+impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
     type Output = Result<Reply<'a>, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         loop {
-            let answered = match &mut self.way {
-                Way::Short(submitted) => ready!(Pin::new(submitted).poll(cx)),
-                Way::Long(long) => ready!(long.as_mut().poll(cx)),
+            let result = match &mut self.inner {
+                CallFutureInner::Inline(attempt) => ready!(Pin::new(attempt).poll(cx)),
+                CallFutureInner::Boxed(future) => ready!(future.as_mut().poll(cx)),
             };
-            let (error, (call, request, begun)) = match (answered, self.again.take()) {
-                (Err(error), Some(again)) if error.is_transient() => (error, again),
-                (answered, _) => return Poll::Ready(answered),
+            let (error, (call, request, started_at)) = match (result, self.retry_state.take()) {
+                (Err(error), Some(retry_state)) if error.is_transient() => (error, retry_state),
+                (result, _) => return Poll::Ready(result),
             };
-            let repeated = async move {
-                let mut budget = call.client.budget_since(begun);
-                call.send_again(&mut budget, request, error).await
+            let retrying = async move {
+                let mut budget = call.client.retry_budget_since(started_at);
+                call.retry(&mut budget, request, error).await
             };
-            self.way = Way::Long(Box::pin(repeated));
+            self.inner = CallFutureInner::Boxed(Box::pin(retrying));
         }
     }
 }
 
 /// One request on its way to the session's task and back.
-struct Submitted<'a, 's, R> {
+struct Attempt<'a, 's, R> {
     call: Call<'a>,
     request: &'s R,
-    stage: Progress<'a>,
+    state: AttemptState<'a>,
 }
 
-enum Progress<'a> {
+enum AttemptState<'a> {
     /// Not polled yet.
     New,
     /// The lane is full. With the number of losses when that was found.
-    Full(BoxFuture<'a, Option<Permit<'a>>>, u64),
-    Sent(Ticket<'a>),
+    AwaitingPermit(BoxFuture<'a, Option<Permit<'a>>>, u64),
+    Sent(PendingReply<'a>),
 }
 
-impl<'a, 's, R: Encode> Submitted<'a, 's, R> {
+impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
     fn new(call: &Call<'a>, request: &'s R) -> Self {
         Self {
             call: *call,
             request,
-            stage: Progress::New,
+            state: AttemptState::New,
         }
     }
 
-    fn submit(&self, room: Permit<'_>, losses: u64, waker: &Waker) -> Result<Progress<'a>, Error> {
+    fn submit(
+        &self,
+        permit: Permit<'_>,
+        loss_count: u64,
+        waker: &Waker,
+    ) -> Result<AttemptState<'a>, Error> {
         // A watch is known to the session by its path; what else happens at a path, only the caller must know.
         let watch = match (self.call.watch, self.call.path) {
-            (Some(kind), Some(path)) => Some((kind, path.full().to_owned())),
+            (Some(kind), Some(path)) => Some((kind, path.server_path().to_owned())),
             _ => None,
         };
         let request = Request {
             op: self.call.op,
             watch,
-            losses,
-            only_in: self.call.client.view().session(),
+            loss_count,
+            pinned_session: self.call.client.view().pinned_session(),
         };
         self.call
             .client
-            .lane()
-            .submit(room, request, self.request, waker)
-            .map(Progress::Sent)
-            .ok_or_else(|| self.refused())
+            .request_queue()
+            .submit(permit, request, self.request, waker)
+            .map(AttemptState::Sent)
+            .ok_or_else(|| self.terminated_error())
     }
 
-    fn refused(&self) -> Error {
+    fn terminated_error(&self) -> Error {
         let Call {
             client, op, path, ..
         } = self.call;
-        client.refusal(op, shown(path))
+        client.terminated_error(op, owned_client_path(path))
     }
 }
 
-impl<'a, R: Encode> Future for Submitted<'a, '_, R> {
+impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
     type Output = Result<Reply<'a>, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         loop {
-            self.stage = match &mut self.stage {
-                Progress::New => {
+            self.state = match &mut self.state {
+                AttemptState::New => {
                     let client = self.call.client;
-                    let (lane, losses) = (client.lane(), client.losses());
-                    match lane.try_room() {
-                        Ok(room) => {
-                            self.stage = self.submit(room, losses, cx.waker())?;
+                    let (queue, loss_count) = (client.request_queue(), client.loss_count());
+                    match queue.try_reserve() {
+                        Ok(permit) => {
+                            self.state = self.submit(permit, loss_count, cx.waker())?;
                             return Poll::Pending;
                         }
-                        Err(Refusal::Full) => Progress::Full(Box::pin(lane.room()), losses),
-                        Err(Refusal::Closed) => return Poll::Ready(Err(self.refused())),
+                        Err(TryReserveError::Full) => {
+                            AttemptState::AwaitingPermit(Box::pin(queue.reserve()), loss_count)
+                        }
+                        Err(TryReserveError::Closed) => {
+                            return Poll::Ready(Err(self.terminated_error()));
+                        }
                     }
                 }
-                Progress::Full(room, losses) => {
-                    let losses = *losses;
-                    match ready!(room.as_mut().poll(cx)) {
-                        Some(room) => {
-                            self.stage = self.submit(room, losses, cx.waker())?;
+                AttemptState::AwaitingPermit(reserving, loss_count) => {
+                    let loss_count = *loss_count;
+                    match ready!(reserving.as_mut().poll(cx)) {
+                        Some(permit) => {
+                            self.state = self.submit(permit, loss_count, cx.waker())?;
                             return Poll::Pending;
                         }
-                        None => return Poll::Ready(Err(self.refused())),
+                        None => return Poll::Ready(Err(self.terminated_error())),
                     }
                 }
-                Progress::Sent(ticket) => {
-                    let answered = ready!(ticket.poll_answer(cx));
+                AttemptState::Sent(pending) => {
+                    let result = ready!(pending.poll_reply(cx));
                     let Call {
                         client, op, path, ..
                     } = self.call;
-                    let answered = answered.unwrap_or_else(|| {
+                    let result = result.unwrap_or_else(|| {
                         // The runtime was shut down under the task.
-                        Err(client.closed(op, None, Outcome::Unknown))
+                        Err(client.closed_error(op, None, Outcome::Unknown))
                     });
-                    return Poll::Ready(match answered {
+                    return Poll::Ready(match result {
                         Ok(raw) => Ok(Reply { raw, op, path }),
-                        Err(error) => Err(error.about(op, shown(path))),
+                        Err(error) => Err(error.with_op_and_path(op, owned_client_path(path))),
                     });
                 }
             }
@@ -426,8 +440,8 @@ pub(crate) struct Reply<'p> {
 }
 
 impl Reply<'_> {
-    fn shown(&self) -> Option<String> {
-        shown(self.path)
+    fn client_path(&self) -> Option<String> {
+        owned_client_path(self.path)
     }
 
     /// The zxid in the reply's header.
@@ -446,16 +460,16 @@ impl Reply<'_> {
     }
 
     /// The watch that came with the reply, and its path as the view shows it.
-    pub(crate) fn registration(
+    pub(crate) fn take_registration(
         &mut self,
         path: &ViewPath<'_>,
     ) -> Result<(Registration, ZPathBuf), Error> {
-        let path = self.checked_path(path.shown())?;
+        let path = self.checked_path(path.client_path())?;
         match self.raw.registration.take() {
             Some(registration) => Ok((*registration, path)),
             None => Err(Error::protocol(
                 self.op,
-                self.shown(),
+                self.client_path(),
                 "a watch was asked for and none was registered",
             )),
         }
@@ -464,12 +478,17 @@ impl Reply<'_> {
     /// The body. Bytes behind the record are ignored: newer servers may add fields.
     pub(crate) fn decode<'r, T: Decode<'r>>(&'r self, record: &'static str) -> Result<T, Error> {
         let mut reader = Reader::new(&self.raw.body, record);
-        T::decode(&mut reader).map_err(|error| Error::decode(self.op, self.shown(), error))
+        T::decode(&mut reader).map_err(|error| Error::decode(self.op, self.client_path(), error))
     }
 
     /// A path that the server sent, checked.
     pub(crate) fn checked_path(&self, path: &str) -> Result<ZPathBuf, Error> {
-        ZPathBuf::new(path)
-            .map_err(|_| Error::protocol(self.op, self.shown(), "the server sent a malformed path"))
+        ZPathBuf::new(path).map_err(|_| {
+            Error::protocol(
+                self.op,
+                self.client_path(),
+                "the server sent a malformed path",
+            )
+        })
     }
 }

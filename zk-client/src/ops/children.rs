@@ -8,7 +8,7 @@ use zk_proto::session::Children2Response;
 use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
-use super::explain::answer;
+use super::explain::await_reply;
 use super::into_future;
 use super::watch::WatchedGetChildren;
 use crate::client::Client;
@@ -25,7 +25,7 @@ pub struct Children {
 }
 
 impl Children {
-    pub(super) fn read(reply: &Reply<'_>) -> Result<Self, Error> {
+    pub(super) fn from_reply(reply: &Reply<'_>) -> Result<Self, Error> {
         let Children2Response { children, stat } = reply.decode("Children2Response")?;
         let names = children
             .unwrap_or_default()
@@ -37,8 +37,8 @@ impl Children {
 }
 
 /// The names alone.
-pub(super) fn names(reply: &Reply<'_>) -> Result<Vec<String>, Error> {
-    Children::read(reply).map(|children| children.names)
+pub(super) fn decode_names(reply: &Reply<'_>) -> Result<Vec<String>, Error> {
+    Children::from_reply(reply).map(|children| children.names)
 }
 
 /// Lists a node's children. From [`Client::get_children`].
@@ -89,7 +89,10 @@ impl<'a> GetChildren<'a> {
     pub async fn send(self) -> Result<Children, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         let call = Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path));
-        Children::read(&answer!(self.client, call.send(&path.unwatched())))
+        Children::from_reply(&await_reply!(
+            self.client,
+            call.send(&path.unwatched_request())
+        ))
     }
 }
 

@@ -13,15 +13,15 @@ use zk_proto::session::{CreateResponse, GetDataResponse, StatResponse};
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, ZPathBuf, Zxid};
 
 use super::call::{Call, ViewPath};
-use super::children::names;
-use super::create_options::{Checked, CreateOptions};
+use super::children::decode_names;
+use super::create_options::{CheckedOptions, CreateOptions};
 use super::multi::ANY_VERSION;
 use super::{into_future, join, parents, protected};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
-use crate::reaper::queue::{Job, Ticket};
-use crate::retry::{Budget, Repeat, Verdict};
-use crate::schema::Act;
+use crate::reaper::queue::{CleanupGuard, Job};
+use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::schema::SchemaAction;
 
 /// A node that was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,12 +202,12 @@ impl<'a> Create<'a> {
 
     /// Looks first what is there: only then an attempt of our own that was not answered can be told from what others do.
     async fn create_or_set(&self) -> Result<Created, Error> {
-        Logical::begin(self)?;
+        CreateOperation::new(self)?;
         let (client, path) = (self.client, &*self.path);
         let (mut rounds, mut conflicts) = (0, 0);
         loop {
-            let there = match client.exists(path).await {
-                Ok(there) => there,
+            let existing = match client.exists(path).await {
+                Ok(existing) => existing,
                 // Whoever may not look may write all the same.
                 Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Some(Stat {
                     version: ANY_VERSION,
@@ -215,10 +215,10 @@ impl<'a> Create<'a> {
                 }),
                 Err(error) => return Err(error),
             };
-            if let Some(there) = there {
+            if let Some(existing) = existing {
                 // Whoever waited until nobody else writes might wait for ever.
                 let version = match conflicts < MAX_ROUNDS {
-                    true => there.version,
+                    true => existing.version,
                     false => ANY_VERSION,
                 };
                 let set = client.set_data(path, &self.data).version(version);
@@ -237,12 +237,13 @@ impl<'a> Create<'a> {
                     }
                     Err(error) if error.is_bad_version() => {
                         // The next version is of somebody else, and so ours was not written, and cannot be any more.
-                        let is_next = |now: Stat| {
-                            (now.czxid, now.version) == (there.czxid, there.version.wrapping_add(1))
+                        let is_next = |current: Stat| {
+                            (current.czxid, current.version)
+                                == (existing.czxid, existing.version.wrapping_add(1))
                         };
-                        let is_known = error.outcome() == Outcome::NotDone
+                        let is_outcome_known = error.outcome() == Outcome::NotDone
                             || client.exists(path).await?.is_some_and(is_next);
-                        if !is_known {
+                        if !is_outcome_known {
                             return Err(error);
                         }
                         conflicts += 1;
@@ -267,22 +268,22 @@ impl<'a> Create<'a> {
     }
 
     async fn create(&self) -> Result<Created, Error> {
-        let mut create = Logical::begin(self)?;
-        let mut budget = self.client.budget();
+        let mut create = CreateOperation::new(self)?;
+        let mut budget = self.client.retry_budget();
         loop {
             let error = match create.step(&mut budget).await {
                 Ok(Step::Created(created)) => {
-                    create.settled();
+                    create.disarm_cleanup();
                     return Ok(created);
                 }
-                Ok(Step::Again) => continue,
+                Ok(Step::Continue) => continue,
                 Err(error) => error,
             };
-            match budget.next(error, create.repeat()).await {
-                Verdict::Again => {}
-                Verdict::GiveUp(error) => {
-                    let error = create.given_up(error);
-                    return Err(self.client.explained(error).await);
+            match budget.backoff(error, create.retry_when()).await {
+                RetryDecision::Retry => {}
+                RetryDecision::GiveUp(error) => {
+                    let error = create.into_final_error(error);
+                    return Err(self.client.add_error_hints(error).await);
                 }
             }
         }
@@ -293,11 +294,11 @@ into_future!(Create => Created);
 
 /// Why a create with options that contradict each other is refused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-enum Contradiction {
+enum OptionConflict {
     #[error("a sequential create cannot recognise its own node by its path: use protection")]
     IdempotentSequential,
     #[error("a sequential or protected create always makes a new node: or_set_data() cannot apply")]
-    NewOrSetData,
+    OrSetDataWithUniqueName,
 }
 
 /// How often a create makes its parents (and an idempotent one reads a vanished node) before it reports what it sees.
@@ -306,26 +307,26 @@ const MAX_ROUNDS: u32 = 8;
 enum Step {
     Created(Created),
     /// Something was put right; the next attempt is free.
-    Again,
+    Continue,
 }
 
 /// One create as its caller means it, over all its attempts.
-struct Logical<'b> {
+struct CreateOperation<'b> {
     builder: &'b Create<'b>,
-    options: Checked<'b>,
+    options: CheckedOptions<'b>,
     /// As the server is to have them.
     data: Bytes,
     /// The UUID of the next attempt. Replaced when a node of an earlier session wears it.
     id: Option<Uuid>,
     /// An attempt may have made the node: nothing else is done before that is known.
-    unsure: bool,
+    maybe_applied: bool,
     /// Cleans up if this value is dropped while a protected node may be there.
-    ticket: Option<Ticket>,
+    cleanup: Option<CleanupGuard>,
     rounds: u32,
 }
 
-impl<'b> Logical<'b> {
-    fn begin(builder: &'b Create<'b>) -> Result<Self, Error> {
+impl<'b> CreateOperation<'b> {
+    fn new(builder: &'b Create<'b>) -> Result<Self, Error> {
         let mode = builder.options.mode();
         let path = ViewPath::for_create(
             builder.client,
@@ -333,52 +334,52 @@ impl<'b> Logical<'b> {
             builder.path.as_ref().into(),
             mode,
         )?;
-        path.allow(
+        path.check_schema(
             builder.client,
             OpCode::CREATE2,
-            Act::Create(mode, &builder.data),
+            SchemaAction::Create(mode, &builder.data),
         )?;
         let acl = builder.client.view().acl(&builder.path);
         let options = builder
             .options
             .check(acl.as_deref())
-            .map_err(|error| Error::refused(OpCode::CREATE2, &builder.path, error))?;
+            .map_err(|error| Error::invalid_request(OpCode::CREATE2, &builder.path, error))?;
         if builder.idempotent && builder.options.mode().is_sequential() {
-            return Err(Error::refused(
+            return Err(Error::invalid_request(
                 OpCode::CREATE2,
                 &builder.path,
-                Contradiction::IdempotentSequential,
+                OptionConflict::IdempotentSequential,
             ));
         }
         let is_new = builder.options.mode().is_sequential() || builder.protection.is_some();
         if builder.or_set_data && is_new {
-            return Err(Error::refused(
+            return Err(Error::invalid_request(
                 OpCode::CREATE2,
                 &builder.path,
-                Contradiction::NewOrSetData,
+                OptionConflict::OrSetDataWithUniqueName,
             ));
         }
         Ok(Self {
             builder,
             options,
-            data: builder.client.view().to_store(&builder.data),
+            data: builder.client.view().encode_data(&builder.data),
             id: builder.protection,
-            unsure: false,
-            ticket: None,
+            maybe_applied: false,
+            cleanup: None,
             rounds: 0,
         })
     }
 
-    fn repeat(&self) -> Repeat {
-        if self.id.is_some() || self.is_recognised() {
-            Repeat::Always
+    fn retry_when(&self) -> RetryWhen {
+        if self.id.is_some() || self.is_idempotent() {
+            RetryWhen::Always
         } else {
-            Repeat::IfNotDone
+            RetryWhen::IfNotDone
         }
     }
 
     /// Whether a node that is in the way may be our own.
-    fn is_recognised(&self) -> bool {
+    fn is_idempotent(&self) -> bool {
         self.builder.idempotent || self.builder.or_set_data
     }
 
@@ -390,47 +391,57 @@ impl<'b> Logical<'b> {
         }
     }
 
-    fn target(&self) -> String {
+    fn target_path(&self) -> String {
         let (parent, name) = self.builder.path.rsplit_once('/').unwrap_or_default();
         let prefix = self.id.map(protected::prefix).unwrap_or_default();
         [parent, "/", &prefix, name].concat()
     }
 
     /// The next request that brings the create forward.
-    async fn step(&mut self, budget: &mut Budget) -> Result<Step, Error> {
-        if let (true, Some(id)) = (self.unsure, self.id) {
-            if let Some(created) = self.find(budget, id).await? {
+    async fn step(&mut self, budget: &mut RetryBudget) -> Result<Step, Error> {
+        if let (true, Some(id)) = (self.maybe_applied, self.id) {
+            if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }
             // Whatever became of the earlier attempts, no node of theirs is or will be there.
-            self.unsure = false;
+            self.maybe_applied = false;
         }
-        let was_unsure = self.unsure;
+        let was_maybe_applied = self.maybe_applied;
         let client = self.builder.client;
-        let target = self.target();
+        let target_path = self.target_path();
         let path = ViewPath::for_create(
             client,
             OpCode::CREATE2,
-            target.into(),
+            target_path.into(),
             self.builder.options.mode(),
         )?;
         // One ticket for all attempts under one UUID: a second one would let go of the first, and the worker would then delete
         // the node that a later attempt makes.
-        if let (Some(id), None) = (self.id, &self.ticket) {
-            let parent = client.view().full(self.parent().into(), false).into_owned();
-            self.ticket = Some(client.reaper().ticket(Job::find(parent, id)));
+        if let (Some(id), None) = (self.id, &self.cleanup) {
+            let parent = client
+                .view()
+                .server_path(self.parent().into(), false)
+                .into_owned();
+            self.cleanup = Some(
+                client
+                    .reaper()
+                    .cleanup_guard(Job::delete_protected(parent, id)),
+            );
         }
         // Armed before the request leaves: from here on a dropped future may leave a node behind.
-        let sent = Call::new(client, self.options.opcode(), Some(&path))
-            .once(
+        let result = Call::new(client, self.options.opcode(), Some(&path))
+            .send_once(
                 budget,
-                &self.options.request(path.full().into(), self.data.clone()),
+                &self
+                    .options
+                    .request(path.server_path().into(), self.data.clone()),
             )
             .await;
-        let error = match sent {
+        let error = match result {
             Ok(reply) => {
                 let response: CreateResponse<'_> = reply.decode("CreateResponse")?;
-                let path = reply.checked_path(client.view().strip(response.path.or_empty()))?;
+                let path =
+                    reply.checked_path(client.view().strip_root(response.path.or_empty()))?;
                 return Ok(Step::Created(Created {
                     path,
                     stat: response.stat,
@@ -439,40 +450,48 @@ impl<'b> Logical<'b> {
             }
             Err(error) => error,
         };
-        self.unsure |= error.outcome() != Outcome::NotDone;
-        if !self.unsure {
-            self.settled();
+        self.maybe_applied |= error.outcome() != Outcome::NotDone;
+        if !self.maybe_applied {
+            self.disarm_cleanup();
         }
         match (error.code(), self.builder.parents) {
             (Some(ErrorCode::NO_NODE), Some(mode)) if self.rounds < MAX_ROUNDS => {
                 self.rounds += 1;
                 let acl = self.builder.parents_acl.as_deref();
-                let made = parents::make(client, self.parent(), mode, acl, budget).await?;
-                if made { Ok(Step::Again) } else { Err(error) }
+                let created = parents::make(client, self.parent(), mode, acl, budget).await?;
+                if created {
+                    Ok(Step::Continue)
+                } else {
+                    Err(error)
+                }
             }
             (Some(ErrorCode::NODE_EXISTS), _)
-                if was_unsure && self.is_recognised() && self.rounds < MAX_ROUNDS =>
+                if was_maybe_applied && self.is_idempotent() && self.rounds < MAX_ROUNDS =>
             {
                 self.rounds += 1;
-                self.recognise(budget, &path, error).await
+                self.check_own_node(budget, &path, error).await
             }
             _ => Err(error),
         }
     }
 
     /// Looks for a node that an unanswered attempt of ours made.
-    async fn find(&mut self, budget: &Budget, id: Uuid) -> Result<Option<Created>, Error> {
+    async fn find_protected(
+        &mut self,
+        budget: &RetryBudget,
+        id: Uuid,
+    ) -> Result<Option<Created>, Error> {
         let client = self.builder.client;
         let parent = ViewPath::new(client, OpCode::GET_CHILDREN2, self.parent().into())?;
         // A create that the session's former server still passed on is committed before this sync is answered.
         Call::read(client, OpCode::SYNC, Some(&parent))
-            .once(budget, &parent.request())
+            .send_once(budget, &parent.request())
             .await?;
         let children = match Call::read(client, OpCode::GET_CHILDREN2, Some(&parent))
-            .once(budget, &parent.unwatched())
+            .send_once(budget, &parent.unwatched_request())
             .await
         {
-            Ok(reply) => names(&reply)?,
+            Ok(reply) => decode_names(&reply)?,
             Err(error) if error.is_no_node() => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -482,7 +501,7 @@ impl<'b> Logical<'b> {
         let path = join(self.parent(), name);
         let node = ViewPath::new(client, OpCode::EXISTS, path.as_str().into())?;
         let reply = match Call::read(client, OpCode::EXISTS, Some(&node))
-            .once(budget, &node.unwatched())
+            .send_once(budget, &node.unwatched_request())
             .await
         {
             Ok(reply) => reply,
@@ -494,33 +513,33 @@ impl<'b> Logical<'b> {
             // Made by a session of ours that is over: the node is about to vanish. Help it, and start afresh.
             client
                 .reaper()
-                .push(Job::delete_unique(node.full().to_owned()));
-            self.id = Some(protected::another(id));
+                .push(Job::delete_unique(node.server_path().to_owned()));
+            self.id = Some(protected::regenerate_id(id));
             // Whatever else wears the old UUID is the worker's.
-            self.ticket = None;
+            self.cleanup = None;
             return Ok(None);
         }
         Ok(Some(Created {
-            path: reply.checked_path(node.shown())?,
+            path: reply.checked_path(node.client_path())?,
             stat,
             zxid: stat.czxid,
         }))
     }
 
     /// Whether the node that is there is the one that an unanswered attempt of ours made.
-    async fn recognise(
+    async fn check_own_node(
         &self,
-        budget: &Budget,
+        budget: &RetryBudget,
         path: &ViewPath<'_>,
-        there: Error,
+        node_exists: Error,
     ) -> Result<Step, Error> {
         let reply = match Call::read(self.builder.client, OpCode::GET_DATA, Some(path))
-            .once(budget, &path.unwatched())
+            .send_once(budget, &path.unwatched_request())
             .await
         {
             Ok(reply) => reply,
             // Deleted since: then it is not there, and may be created.
-            Err(error) if error.is_no_node() => return Ok(Step::Again),
+            Err(error) if error.is_no_node() => return Ok(Step::Continue),
             Err(error) => return Err(error),
         };
         let GetDataResponse { data, stat } = reply.decode("GetDataResponse")?;
@@ -534,25 +553,25 @@ impl<'b> Logical<'b> {
             && data.unwrap_or_default() == self.data
         {
             return Ok(Step::Created(Created {
-                path: reply.checked_path(path.shown())?,
+                path: reply.checked_path(path.client_path())?,
                 stat,
                 zxid: stat.czxid,
             }));
         }
-        Err(there)
+        Err(node_exists)
     }
 
     /// Nothing of ours is left behind, or the caller is told of it.
-    fn settled(&mut self) {
-        if let Some(ticket) = self.ticket.take() {
-            ticket.disarm();
+    fn disarm_cleanup(&mut self) {
+        if let Some(cleanup) = self.cleanup.take() {
+            cleanup.disarm();
         }
     }
 
     /// The last word. A node that may be there is left to the ticket, and the error says so even if the last request
     /// was only the search for it.
-    fn given_up(self, error: Error) -> Error {
-        if self.unsure {
+    fn into_final_error(self, error: Error) -> Error {
+        if self.maybe_applied {
             error.with_outcome(Outcome::Unknown)
         } else {
             error

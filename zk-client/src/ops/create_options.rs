@@ -77,7 +77,10 @@ impl CreateOptions {
     }
 
     /// `acl` is the view's.
-    pub(crate) fn check(&self, acl: Option<&[Acl]>) -> Result<Checked<'_>, CreateOptionsError> {
+    pub(crate) fn check(
+        &self,
+        acl: Option<&[Acl]>,
+    ) -> Result<CheckedOptions<'_>, CreateOptionsError> {
         let acl = match self.acl.as_deref().or(acl) {
             Some(acl) => acl.to_vec(),
             None => vec![Acl::open_unsafe()],
@@ -91,7 +94,7 @@ impl CreateOptions {
             (true, None) => return Err(CreateOptionsError::TtlMissing),
             (true, Some(ttl)) => Some(ttl_ms(ttl).ok_or(CreateOptionsError::TtlOutOfRange)?),
         };
-        Ok(Checked {
+        Ok(CheckedOptions {
             options: self,
             acl,
             ttl_ms,
@@ -101,13 +104,13 @@ impl CreateOptions {
 
 /// Options that passed the check: the only thing that can be encoded.
 #[derive(Clone, Debug)]
-pub(crate) struct Checked<'a> {
+pub(crate) struct CheckedOptions<'a> {
     options: &'a CreateOptions,
     acl: Vec<Acl>,
     ttl_ms: Option<i64>,
 }
 
-impl Checked<'_> {
+impl CheckedOptions<'_> {
     /// `create2` for what has no opcode of its own: it answers with the Stat.
     pub(crate) fn opcode(&self) -> OpCode {
         self.request(Ustring::null(), Bytes::new()).op()
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_opcode() {
+    fn each_mode_maps_to_its_opcode() {
         use CreateMode::*;
         for mode in [
             Persistent,
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_opcode_with_other_flags_cannot_be_written() {
+    fn ttl_and_ttl_mode_require_each_other() {
         let container = CreateOptions::from(CreateMode::Container).ttl(MS);
         assert_eq!(
             opcode(&container),
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ttl_has_limits() {
+    fn out_of_range_ttl_is_rejected() {
         let with = |ttl| opcode(&CreateOptions::from(CreateMode::PersistentWithTtl).ttl(ttl));
         assert_eq!(with(Duration::ZERO), Err(CreateOptionsError::TtlOutOfRange));
         assert_eq!(
@@ -221,18 +224,21 @@ mod tests {
     }
 
     #[test]
-    fn the_own_access_list_goes_before_that_of_the_view() {
-        let (view, own) = ([Acl::read_unsafe()], vec![Acl::creator_all()]);
+    fn explicit_acl_overrides_view_acl() {
+        let (view, explicit) = ([Acl::read_unsafe()], vec![Acl::creator_all()]);
         let acl = |options: &CreateOptions, view| options.check(view).map(|checked| checked.acl);
         let plain = CreateOptions::default();
         assert_eq!(acl(&plain, None), Ok(vec![Acl::open_unsafe()]));
         assert_eq!(acl(&plain, Some(&view)), Ok(view.to_vec()));
-        assert_eq!(acl(&plain.clone().acl(own.clone()), Some(&view)), Ok(own));
+        assert_eq!(
+            acl(&plain.clone().acl(explicit.clone()), Some(&view)),
+            Ok(explicit)
+        );
         assert_eq!(acl(&plain, Some(&[])), Err(CreateOptionsError::AclEmpty));
     }
 
     #[test]
-    fn an_empty_access_list_is_refused_here() {
+    fn empty_acl_is_rejected() {
         assert_eq!(
             opcode(&CreateOptions::default().acl(vec![])),
             Err(CreateOptionsError::AclEmpty)

@@ -10,14 +10,14 @@ use zk_proto::session::{GetDataResponse, SetDataRequest, StatResponse};
 use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
-use super::explain::answer;
+use super::explain::await_reply;
 use super::into_future;
 use super::multi::ANY_VERSION;
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::retry::{Budget, Repeat, Verdict};
-use crate::schema::Act;
+use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::schema::SchemaAction;
 
 /// A node's data and metadata, as of one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct NodeData {
 }
 
 impl NodeData {
-    pub(super) fn read(reply: &Reply<'_>) -> Result<Self, Error> {
+    pub(super) fn from_reply(reply: &Reply<'_>) -> Result<Self, Error> {
         let GetDataResponse { data, stat } = reply.decode("GetDataResponse")?;
         Ok(Self {
             data: data.unwrap_or_default(),
@@ -39,10 +39,10 @@ impl NodeData {
     }
 
     /// As the view of `client` shows its data.
-    pub(super) fn seen_by(mut self, client: &Client, path: &str) -> Result<Self, Error> {
-        let data = client.view().to_show(self.data);
-        self.data = data.map_err(|why| {
-            let (path, kind) = (Some(path.to_owned()), ErrorKind::BadGzip(why));
+    pub(super) fn decoded_for(mut self, client: &Client, path: &str) -> Result<Self, Error> {
+        let data = client.view().decode_data(self.data);
+        self.data = data.map_err(|reason| {
+            let (path, kind) = (Some(path.to_owned()), ErrorKind::BadGzip(reason));
             Error::new(OpCode::GET_DATA, path, kind, Outcome::Done)
         })?;
         Ok(self)
@@ -97,12 +97,12 @@ impl<'a> Exists<'a> {
     pub async fn send(self) -> Result<Option<Stat>, Error> {
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         match Call::read(self.client, OpCode::EXISTS, Some(&path))
-            .send(&path.unwatched())
+            .send(&path.unwatched_request())
             .await
         {
             Ok(reply) => Ok(Some(reply.decode::<StatResponse>("StatResponse")?.stat)),
             Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(self.client.identified(error)),
+            Err(error) => Err(self.client.add_identity_hint(error)),
         }
     }
 }
@@ -156,8 +156,11 @@ impl<'a> GetData<'a> {
     pub async fn send(self) -> Result<NodeData, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         let call = Call::read(self.client, OpCode::GET_DATA, Some(&path));
-        let node = NodeData::read(&answer!(self.client, call.send(&path.unwatched())))?;
-        node.seen_by(self.client, path.shown())
+        let node = NodeData::from_reply(&await_reply!(
+            self.client,
+            call.send(&path.unwatched_request())
+        ))?;
+        node.decoded_for(self.client, path.client_path())
     }
 }
 
@@ -225,52 +228,58 @@ impl<'a> SetData<'a> {
     /// *Unknown outcome*: the write may be executed. A read of the version tells, if nobody else writes.
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
-        let mut budget = self.client.budget();
-        let repeat = if self.idempotent {
-            Repeat::Always
+        let mut budget = self.client.retry_budget();
+        let retry_when = if self.idempotent {
+            RetryWhen::Always
         } else {
-            Repeat::IfNotDone
+            RetryWhen::IfNotDone
         };
         let call = Call::new(self.client, OpCode::SET_DATA, Some(&path));
-        path.allow(self.client, OpCode::SET_DATA, Act::Set(&self.data))?;
-        let data = self.client.view().to_store(&self.data);
-        let mut unsure = false;
+        path.check_schema(
+            self.client,
+            OpCode::SET_DATA,
+            SchemaAction::SetData(&self.data),
+        )?;
+        let data = self.client.view().encode_data(&self.data);
+        let mut maybe_applied = false;
         loop {
             let request = SetDataRequest {
-                path: path.full().into(),
+                path: path.server_path().into(),
                 data: Some(data.clone()),
                 version: self.version,
             };
-            let error = match call.once(&budget, &request).await {
+            let error = match call.send_once(&budget, &request).await {
                 Ok(reply) => return Ok(reply.decode::<StatResponse>("StatResponse")?.stat),
                 Err(error) => error,
             };
-            unsure |= error.outcome() == Outcome::Unknown;
-            if unsure && self.idempotent && error.is_bad_version() {
-                return self.recognise(&path, &data, &mut budget, error).await;
+            maybe_applied |= error.outcome() == Outcome::Unknown;
+            if maybe_applied && self.idempotent && error.is_bad_version() {
+                return self.check_own_write(&path, &data, &mut budget, error).await;
             }
-            match budget.next(error, repeat).await {
-                Verdict::Again => {}
-                Verdict::GiveUp(error) => {
-                    let error = error.after(unsure).asked_for(self.version);
-                    return Err(self.client.explained(error).await);
+            match budget.backoff(error, retry_when).await {
+                RetryDecision::Retry => {}
+                RetryDecision::GiveUp(error) => {
+                    let error = error
+                        .with_earlier_attempts(maybe_applied)
+                        .with_expected_version(self.version);
+                    return Err(self.client.add_error_hints(error).await);
                 }
             }
         }
     }
 
     /// Whether the version that is in the way is our own write.
-    async fn recognise(
+    async fn check_own_write(
         &self,
         path: &ViewPath<'_>,
         data: &Bytes,
-        budget: &mut Budget,
-        in_the_way: Error,
+        budget: &mut RetryBudget,
+        bad_version: Error,
     ) -> Result<Stat, Error> {
         let read = Call::read(self.client, OpCode::GET_DATA, Some(path))
-            .send_in(budget, &path.unwatched())
+            .send_with_budget(budget, &path.unwatched_request())
             .await;
-        let node = match read.and_then(|reply| NodeData::read(&reply)) {
+        let node = match read.and_then(|reply| NodeData::from_reply(&reply)) {
             Ok(node) => node,
             Err(error) => return Err(error.with_outcome(Outcome::Unknown)),
         };
@@ -278,8 +287,8 @@ impl<'a> SetData<'a> {
             return Ok(node.stat);
         }
         // Ours may have been overwritten since; nobody can tell.
-        Err(in_the_way
-            .asked_for(self.version)
+        Err(bad_version
+            .with_expected_version(self.version)
             .with_outcome(Outcome::Unknown))
     }
 }

@@ -12,20 +12,20 @@ use zk_proto::session::{
 use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::call::{Call, ViewPath};
-use super::children::names;
+use super::children::decode_names;
 use super::multi::ANY_VERSION;
 use super::{into_future, join};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::reaper::queue::{Job, may_pass};
-use crate::retry::{Budget, Repeat, Verdict};
-use crate::schema::Act;
+use crate::reaper::queue::{Job, is_retryable};
+use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::schema::SchemaAction;
 
 /// How often a recursive delete starts again because others put new children in, before it reports `NOT_EMPTY`.
-const MAX_SWEEPS: u32 = 16;
+const MAX_RECURSIVE_PASSES: u32 = 16;
 /// How many nodes one transaction of a recursive delete removes, and how many bytes of paths: far below the frame limit that servers have by default.
-const BATCH_NODES: usize = 256;
-const BATCH_BYTES: usize = 128 * 1024;
+const DEFAULT_BATCH_NODES: usize = 256;
+const MAX_BATCH_BYTES: usize = 128 * 1024;
 
 /// A delete being described. From [`Client::delete`]; await it, or call [`send`](Self::send).
 ///
@@ -53,17 +53,17 @@ pub struct Delete<'a> {
     guaranteed: bool,
     with_children: bool,
     batch: usize,
-    identity: Identity,
+    identity: NodeIdentity,
     unique_name: bool,
 }
 
 /// The czxid of the node to delete, once it is known. Shared by all attempts, including the
 /// background worker's, so that a retry spares a node that was created at the same path since.
-pub(crate) type Identity = Arc<OnceLock<Zxid>>;
+pub(crate) type NodeIdentity = Arc<OnceLock<Zxid>>;
 
 /// Why a delete was refused before it was sent.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-enum Refused {
+enum InvalidDelete {
     #[error("the root cannot be deleted")]
     Root,
 }
@@ -78,8 +78,8 @@ impl<'a> Delete<'a> {
             idempotent: false,
             guaranteed: false,
             with_children: false,
-            batch: BATCH_NODES,
-            identity: Identity::default(),
+            batch: DEFAULT_BATCH_NODES,
+            identity: NodeIdentity::default(),
             unique_name: false,
         }
     }
@@ -107,7 +107,7 @@ impl<'a> Delete<'a> {
         self.with_identity(Arc::new(czxid.into()))
     }
 
-    pub(crate) fn with_identity(mut self, identity: Identity) -> Self {
+    pub(crate) fn with_identity(mut self, identity: NodeIdentity) -> Self {
         self.identity = identity;
         self
     }
@@ -187,34 +187,47 @@ impl<'a> Delete<'a> {
     /// Otherwise some of these may be gone.
     pub async fn send(self) -> Result<(), Error> {
         let path = ViewPath::new(self.client, OpCode::DELETE, Cow::Borrowed(&*self.path))?;
-        let refused = |why: Refused| Error::refused(OpCode::DELETE, &self.path, why);
-        if path.full() == "/" {
-            return Err(refused(Refused::Root));
+        let invalid =
+            |cause: InvalidDelete| Error::invalid_request(OpCode::DELETE, &self.path, cause);
+        if path.server_path() == "/" {
+            return Err(invalid(InvalidDelete::Root));
         }
-        path.allow(self.client, OpCode::DELETE, Act::Delete)?;
-        let ticket = self
+        path.check_schema(self.client, OpCode::DELETE, SchemaAction::Delete)?;
+        let cleanup = self
             .guaranteed
-            .then(|| self.client.reaper().ticket(self.job(&path)));
-        let mut budget = self.client.budget();
-        let mut begun = false;
-        let done = if self.checks_identity() {
-            self.checked(&path, &mut budget, &mut begun).await
+            .then(|| self.client.reaper().cleanup_guard(self.job(&path)));
+        let mut budget = self.client.retry_budget();
+        let mut maybe_applied = false;
+        let result = if self.checks_identity() {
+            self.delete_checked(&path, &mut budget, &mut maybe_applied)
+                .await
         } else if self.with_children {
-            self.sweep(&path, &mut budget, &mut begun).await
+            self.delete_recursive(&path, &mut budget, &mut maybe_applied)
+                .await
         } else {
-            delete(self.client, &path, self.version, self.repeat(), &mut budget).await
+            delete(
+                self.client,
+                &path,
+                self.version,
+                self.retry_when(),
+                &mut budget,
+            )
+            .await
         };
         // An answer, good or bad, leaves the worker nothing to do.
-        let answered = done
+        let is_resolved = result
             .as_ref()
             .err()
-            .is_none_or(|error| error.outcome() == Outcome::NotDone && !may_pass(error));
-        if let (Some(ticket), true) = (ticket, answered) {
-            ticket.disarm();
+            .is_none_or(|error| error.outcome() == Outcome::NotDone && !is_retryable(error));
+        if let (Some(cleanup), true) = (cleanup, is_resolved) {
+            cleanup.disarm();
         }
-        match done.map_err(|error| error.after(begun)) {
+        match result.map_err(|error| error.with_earlier_attempts(maybe_applied)) {
             Err(error) if self.quietly && error.is_no_node() => Ok(()),
-            Err(error) => Err(self.client.explained(error.asked_for(self.version)).await),
+            Err(error) => Err(self
+                .client
+                .add_error_hints(error.with_expected_version(self.version))
+                .await),
             Ok(()) => Ok(()),
         }
     }
@@ -224,27 +237,27 @@ impl<'a> Delete<'a> {
         let view = self.client.view();
         let identity = self.checks_identity().then(|| Arc::clone(&self.identity));
         if self.with_children {
-            return Job::Sweep {
+            return Job::DeleteRecursive {
                 view: Box::new(view.for_deletes()),
-                path: path.shown().to_owned(),
+                path: path.client_path().to_owned(),
                 version: self.version,
                 batch: self.batch,
                 identity,
             };
         }
         Job::Delete {
-            path: path.full().to_owned(),
+            path: path.server_path().to_owned(),
             version: self.version,
-            only_in: view.session(),
+            pinned_session: view.pinned_session(),
             identity,
         }
     }
 
-    fn repeat(&self) -> Repeat {
+    fn retry_when(&self) -> RetryWhen {
         if self.idempotent {
-            Repeat::Always
+            RetryWhen::Always
         } else {
-            Repeat::IfNotDone
+            RetryWhen::IfNotDone
         }
     }
 
@@ -254,48 +267,57 @@ impl<'a> Delete<'a> {
     }
 
     /// Configures one attempt of a background job. `None` stands for a unique name.
-    pub(crate) fn for_job(mut self, identity: Option<&Identity>) -> Self {
+    pub(crate) fn for_job(mut self, identity: Option<&NodeIdentity>) -> Self {
         self.unique_name = identity.is_none();
         self.with_identity(identity.cloned().unwrap_or_default())
             .idempotent()
     }
 
-    /// Deletes the node, checking its identity before every attempt. Sets `begun` once an attempt
+    /// Deletes the node, checking its identity before every attempt. Sets `maybe_applied` once an attempt
     /// may have taken effect.
-    async fn checked(
+    async fn delete_checked(
         &self,
         path: &ViewPath<'_>,
-        budget: &mut Budget,
-        begun: &mut bool,
+        budget: &mut RetryBudget,
+        maybe_applied: &mut bool,
     ) -> Result<(), Error> {
         let request = DeleteRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             version: self.version,
         };
         loop {
             let checked = self.check_identity(path, budget).await;
-            checked.map_err(|error| error.about(OpCode::DELETE, Some(path.shown().to_owned())))?;
+            checked.map_err(|error| {
+                error.with_op_and_path(OpCode::DELETE, Some(path.client_path().to_owned()))
+            })?;
             if self.with_children {
-                return self.sweep(path, budget, begun).await;
+                return self.delete_recursive(path, budget, maybe_applied).await;
             }
             let call = Call::new(self.client, OpCode::DELETE, Some(path));
-            let Err(error) = call.once(budget, &request).await else {
+            let Err(error) = call.send_once(budget, &request).await else {
                 return Ok(());
             };
-            *begun |= error.outcome() != Outcome::NotDone;
-            if let Verdict::GiveUp(error) = budget.next(error, self.repeat()).await {
+            *maybe_applied |= error.outcome() != Outcome::NotDone;
+            if let RetryDecision::GiveUp(error) = budget.backoff(error, self.retry_when()).await {
                 return Err(error);
             }
         }
     }
 
     /// Fails with `NoNode` unless the node at the path is the one to delete.
-    async fn check_identity(&self, path: &ViewPath<'_>, budget: &mut Budget) -> Result<(), Error> {
+    async fn check_identity(
+        &self,
+        path: &ViewPath<'_>,
+        budget: &mut RetryBudget,
+    ) -> Result<(), Error> {
         // A lagging server could still show a node that has been replaced.
         let sync = Call::read(self.client, OpCode::SYNC, Some(path));
-        sync.send_in(budget, &path.request()).await?;
+        sync.send_with_budget(budget, &path.request()).await?;
         let exists = Call::read(self.client, OpCode::EXISTS, Some(path));
-        let found = match exists.send_in(budget, &path.unwatched()).await {
+        let found = match exists
+            .send_with_budget(budget, &path.unwatched_request())
+            .await
+        {
             Ok(reply) => reply.decode::<StatResponse>("StatResponse")?.stat.czxid,
             // A delete needs no permission on the node itself.
             Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => return Ok(()),
@@ -308,27 +330,38 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Lists and deletes until the node itself is gone. `begun`: something below it is.
-    async fn sweep(
+    /// Lists and deletes until the node itself is gone. `maybe_applied`: something below it is.
+    async fn delete_recursive(
         &self,
-        top: &ViewPath<'_>,
-        budget: &mut Budget,
-        begun: &mut bool,
+        root: &ViewPath<'_>,
+        budget: &mut RetryBudget,
+        maybe_applied: &mut bool,
     ) -> Result<(), Error> {
-        let mut sweeps = 0;
+        let mut passes = 0;
         loop {
-            let below = descendants(self.client, top.shown(), budget).await?;
-            for path in &below {
+            let subtree = descendants(self.client, root.client_path(), budget).await?;
+            for path in &subtree {
                 let path = ViewPath::new(self.client, OpCode::DELETE, path.as_str().into())?;
-                path.allow(self.client, OpCode::DELETE, Act::Delete)?;
+                path.check_schema(self.client, OpCode::DELETE, SchemaAction::Delete)?;
             }
             // Children before their parents: the reverse of the order in which they were found.
-            for batch in batches(below, self.batch) {
-                delete_batch(self.client, &batch, budget, begun).await?;
+            for batch in batches(subtree, self.batch) {
+                delete_batch(self.client, &batch, budget, maybe_applied).await?;
             }
-            match delete(self.client, top, self.version, Repeat::IfNotDone, budget).await {
-                Err(error) if error.code() == Some(ErrorCode::NOT_EMPTY) && sweeps < MAX_SWEEPS => {
-                    sweeps += 1
+            match delete(
+                self.client,
+                root,
+                self.version,
+                RetryWhen::IfNotDone,
+                budget,
+            )
+            .await
+            {
+                Err(error)
+                    if error.code() == Some(ErrorCode::NOT_EMPTY)
+                        && passes < MAX_RECURSIVE_PASSES =>
+                {
+                    passes += 1
                 }
                 other => return other,
             }
@@ -342,14 +375,14 @@ async fn delete(
     client: &Client,
     path: &ViewPath<'_>,
     version: i32,
-    repeat: Repeat,
-    budget: &mut Budget,
+    retry_when: RetryWhen,
+    budget: &mut RetryBudget,
 ) -> Result<(), Error> {
-    let call = Call::new(client, OpCode::DELETE, Some(path)).repeat(repeat);
-    call.send_in(
+    let call = Call::new(client, OpCode::DELETE, Some(path)).retry_when(retry_when);
+    call.send_with_budget(
         budget,
         &DeleteRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             version,
         },
     )
@@ -357,22 +390,22 @@ async fn delete(
     .map(drop)
 }
 
-/// All paths below `top`, parents before their children. A node that vanishes meanwhile has none.
+/// All paths below `root`, parents before their children. A node that vanishes meanwhile has none.
 async fn descendants(
     client: &Client,
-    top: &str,
-    budget: &mut Budget,
+    root: &str,
+    budget: &mut RetryBudget,
 ) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
     let mut next = 0;
-    let mut parent = top.to_owned();
+    let mut parent = root.to_owned();
     loop {
         let path = ViewPath::new(client, OpCode::GET_CHILDREN2, parent.as_str().into())?;
         match Call::read(client, OpCode::GET_CHILDREN2, Some(&path))
-            .send_in(budget, &path.unwatched())
+            .send_with_budget(budget, &path.unwatched_request())
             .await
         {
-            Ok(reply) => found.extend(names(&reply)?.iter().map(|name| join(&parent, name))),
+            Ok(reply) => found.extend(decode_names(&reply)?.iter().map(|name| join(&parent, name))),
             Err(error) if error.is_no_node() && next > 0 => {}
             Err(error) => return Err(error),
         }
@@ -385,12 +418,12 @@ async fn descendants(
 }
 
 /// Pure: cuts the paths into transactions, last ones first.
-fn batches(mut paths: Vec<String>, most: usize) -> Vec<Vec<String>> {
+fn batches(mut paths: Vec<String>, max_nodes: usize) -> Vec<Vec<String>> {
     let mut batches = Vec::new();
     let mut batch: Vec<String> = Vec::new();
     let mut bytes = 0;
     while let Some(path) = paths.pop() {
-        if batch.len() == most || (bytes + path.len() > BATCH_BYTES && !batch.is_empty()) {
+        if batch.len() == max_nodes || (bytes + path.len() > MAX_BATCH_BYTES && !batch.is_empty()) {
             batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
@@ -407,8 +440,8 @@ fn batches(mut paths: Vec<String>, most: usize) -> Vec<Vec<String>> {
 async fn delete_batch(
     client: &Client,
     batch: &[String],
-    budget: &mut Budget,
-    begun: &mut bool,
+    budget: &mut RetryBudget,
+    maybe_applied: &mut bool,
 ) -> Result<(), Error> {
     let paths = batch
         .iter()
@@ -418,32 +451,32 @@ async fn delete_batch(
         .iter()
         .map(|path| {
             MultiOp::Delete(DeleteRequest {
-                path: path.full().into(),
+                path: path.server_path().into(),
                 version: ANY_VERSION,
             })
         })
         .collect();
     let request = MultiRequest { ops };
     let call = Call::new(client, OpCode::MULTI, paths.first());
-    match call.send_in(budget, &request).await {
+    match call.send_with_budget(budget, &request).await {
         Ok(reply) => {
             let response: MultiResponse<'_> = reply.decode("MultiResponse")?;
-            let refused = |result: &MultiResult<'_>| matches!(result, MultiResult::Error(_));
-            if !response.results.iter().any(refused) {
-                *begun = true;
+            let is_error = |result: &MultiResult<'_>| matches!(result, MultiResult::Error(_));
+            if !response.results.iter().any(is_error) {
+                *maybe_applied = true;
                 return Ok(());
             }
         }
         // The servers take less than they do by default.
-        Err(error) if matches!(error.kind(), ErrorKind::RequestTooLong { .. }) => {}
+        Err(error) if matches!(error.kind(), ErrorKind::RequestTooLarge { .. }) => {}
         // Users know of a delete, not of its batches.
         Err(error) => {
             let path = error.path().map(str::to_owned);
-            return Err(error.about(OpCode::DELETE, path));
+            return Err(error.with_op_and_path(OpCode::DELETE, path));
         }
     }
     for path in &paths {
-        match delete(client, path, ANY_VERSION, Repeat::IfNotDone, budget).await {
+        match delete(client, path, ANY_VERSION, RetryWhen::IfNotDone, budget).await {
             // Somebody else deleted it, or put a child in: the next sweep sees.
             Err(error)
                 if matches!(
@@ -452,7 +485,7 @@ async fn delete_batch(
                 ) => {}
             other => {
                 other?;
-                *begun = true;
+                *maybe_applied = true;
             }
         }
     }
@@ -464,9 +497,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn children_go_before_their_parents_and_batches_stay_small() {
+    fn batches_are_bounded_and_delete_children_first() {
         let paths: Vec<_> = (0..600).map(|number| format!("/top/{number}")).collect();
-        let batches = batches(paths.clone(), BATCH_NODES);
+        let batches = batches(paths.clone(), DEFAULT_BATCH_NODES);
         assert_eq!(
             batches.iter().map(Vec::len).collect::<Vec<_>>(),
             [256, 256, 88]
@@ -475,16 +508,16 @@ mod tests {
         order.reverse();
         assert_eq!(order, paths);
 
-        let long: Vec<_> = (0..10).map(|_| "x".repeat(BATCH_BYTES / 3)).collect();
+        let long: Vec<_> = (0..10).map(|_| "x".repeat(MAX_BATCH_BYTES / 3)).collect();
         assert_eq!(
-            super::batches(long, BATCH_NODES)
+            super::batches(long, DEFAULT_BATCH_NODES)
                 .iter()
                 .map(Vec::len)
                 .collect::<Vec<_>>(),
             [3, 3, 3, 1]
         );
-        let huge = vec!["x".repeat(BATCH_BYTES * 2)];
-        assert_eq!(super::batches(huge, BATCH_NODES).len(), 1);
-        assert!(super::batches(Vec::new(), BATCH_NODES).is_empty());
+        let huge = vec!["x".repeat(MAX_BATCH_BYTES * 2)];
+        assert_eq!(super::batches(huge, DEFAULT_BATCH_NODES).len(), 1);
+        assert!(super::batches(Vec::new(), DEFAULT_BATCH_NODES).is_empty());
     }
 }

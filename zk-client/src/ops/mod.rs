@@ -23,10 +23,10 @@ mod create_options;
 mod data;
 pub(crate) mod delete;
 mod explain;
+mod into_data;
 mod multi;
 mod multi_read;
 mod multi_results;
-mod node_bytes;
 mod parents;
 mod path;
 #[doc(alias = "ProtectedUtils")]
@@ -41,14 +41,14 @@ pub use children::{Children, GetChildren};
 pub use create::{Create, Created};
 pub use data::{Exists, GetData, NodeData, SetData};
 pub use delete::Delete;
+pub use into_data::IntoData;
 pub use multi::{Multi, MultiCheck, MultiCreate, MultiDelete, MultiSetData};
 pub use multi_read::{MultiRead, MultiReadOutcome, MultiReadResults};
 pub use multi_results::{Done, Handle, MultiCreated, MultiError, MultiOutcome, MultiResults};
-pub use node_bytes::IntoData;
 pub use path::IntoPath;
 pub use watch::{Watch, WatchedExists, WatchedGetChildren, WatchedGetData};
 
-pub(crate) use admin::CONFIG;
+pub(crate) use admin::CONFIG_PATH;
 pub(crate) use multi::ANY_VERSION;
 pub(crate) use parents::make as make_path;
 
@@ -159,7 +159,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn names_are_joined_below_the_root_too() {
+    fn join_handles_root_parent() {
         assert_eq!(
             (super::join("/", "a"), super::join("/a", "b")),
             ("/a".to_owned(), "/a/b".to_owned())

@@ -15,15 +15,15 @@ use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, Stat, ZPathBuf};
 
 use super::call::{Call, ViewPath};
 use super::create_options::CreateOptions;
+use super::into_data::IntoData;
 use super::multi_results::{
-    Done, Handle, MultiCreated, MultiError, MultiResults, Outcome, next_id,
+    Done, Handle, MultiCreated, MultiError, MultiResults, OpResult, next_id,
 };
-use super::node_bytes::IntoData;
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::Repeat;
-use crate::schema::Act;
+use crate::retry::RetryWhen;
+use crate::schema::SchemaAction;
 
 /// Any version: the operation does not look at it.
 pub(crate) const ANY_VERSION: i32 = -1;
@@ -56,13 +56,13 @@ pub(crate) const ANY_VERSION: i32 = -1;
 pub struct Multi<'c> {
     client: &'c Client,
     id: u64,
-    ops: Vec<Described>,
+    ops: Vec<PendingOp>,
 }
 
 /// An operation as it was described; each kind looks at what it needs.
 #[derive(Debug)]
-struct Described {
-    kind: Kind,
+struct PendingOp {
+    kind: OpKind,
     path: String,
     data: Bytes,
     version: i32,
@@ -70,75 +70,75 @@ struct Described {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum OpKind {
     Create,
     Delete,
     SetData,
     Check,
 }
 
-impl Described {
+impl PendingOp {
     fn path<'p>(&'p self, client: &Client) -> Result<ViewPath<'p>, Error> {
         let path = self.path.as_str().into();
         match self.kind {
-            Kind::Create => ViewPath::for_create(client, self.op(), path, self.options.mode()),
+            OpKind::Create => ViewPath::for_create(client, self.op(), path, self.options.mode()),
             _ => ViewPath::new(client, self.op(), path),
         }
     }
 
     fn op(&self) -> OpCode {
         match self.kind {
-            Kind::Create if self.options.mode().is_ttl() => OpCode::CREATE_TTL,
-            Kind::Create => OpCode::CREATE2,
-            Kind::Delete => OpCode::DELETE,
-            Kind::SetData => OpCode::SET_DATA,
-            Kind::Check => OpCode::CHECK,
+            OpKind::Create if self.options.mode().is_ttl() => OpCode::CREATE_TTL,
+            OpKind::Create => OpCode::CREATE2,
+            OpKind::Delete => OpCode::DELETE,
+            OpKind::SetData => OpCode::SET_DATA,
+            OpKind::Check => OpCode::CHECK,
         }
     }
 
     fn request<'p>(&self, client: &Client, path: &'p ViewPath<'_>) -> Result<MultiOp<'p>, Error> {
-        let (version, data) = (self.version, client.view().to_store(&self.data));
-        let act = match self.kind {
-            Kind::Create => Some(Act::Create(self.options.mode(), &self.data)),
-            Kind::Delete => Some(Act::Delete),
-            Kind::SetData => Some(Act::Set(&self.data)),
-            Kind::Check => None,
+        let (version, data) = (self.version, client.view().encode_data(&self.data));
+        let action = match self.kind {
+            OpKind::Create => Some(SchemaAction::Create(self.options.mode(), &self.data)),
+            OpKind::Delete => Some(SchemaAction::Delete),
+            OpKind::SetData => Some(SchemaAction::SetData(&self.data)),
+            OpKind::Check => None,
         };
-        if let Some(act) = act {
-            path.allow(client, self.op(), act)?;
+        if let Some(action) = action {
+            path.check_schema(client, self.op(), action)?;
         }
-        let full = path.full().into();
+        let server_path = path.server_path().into();
         Ok(match self.kind {
-            Kind::Create => {
-                let acl = client.view().acl(path.shown());
+            OpKind::Create => {
+                let acl = client.view().acl(path.client_path());
                 let checked = self.options.check(acl.as_deref());
                 checked
-                    .map_err(|error| Error::refused(self.op(), path.shown(), error))?
-                    .request(full, data)
+                    .map_err(|error| Error::invalid_request(self.op(), path.client_path(), error))?
+                    .request(server_path, data)
             }
-            Kind::Delete => MultiOp::Delete(DeleteRequest {
-                path: full,
+            OpKind::Delete => MultiOp::Delete(DeleteRequest {
+                path: server_path,
                 version,
             }),
-            Kind::SetData => MultiOp::SetData(SetDataRequest {
-                path: full,
+            OpKind::SetData => MultiOp::SetData(SetDataRequest {
+                path: server_path,
                 data: Some(data),
                 version,
             }),
-            Kind::Check => MultiOp::Check(CheckVersionRequest {
-                path: full,
+            OpKind::Check => MultiOp::Check(CheckVersionRequest {
+                path: server_path,
                 version,
             }),
         })
     }
 }
 
-macro_rules! added {
+macro_rules! op_builder {
     ($(#[$doc:meta])* $name:ident => $result:ty) => {
         $(#[$doc])*
         #[derive(Debug)]
         pub struct $name<'m> {
-            op: &'m mut Described,
+            op: &'m mut PendingOp,
             handle: Handle<$result>,
         }
 
@@ -163,19 +163,19 @@ macro_rules! versioned {
     )*};
 }
 
-added! {
+op_builder! {
     /// A create within a multi. From [`Multi::create`].
     MultiCreate => MultiCreated
 }
-added! {
+op_builder! {
     /// A delete within a multi. From [`Multi::delete`].
     MultiDelete => Done
 }
-added! {
+op_builder! {
     /// A change of data within a multi. From [`Multi::set_data`].
     MultiSetData => Stat
 }
-added! {
+op_builder! {
     /// A check within a multi. From [`Multi::check`].
     MultiCheck => Done
 }
@@ -212,12 +212,12 @@ impl<'c> Multi<'c> {
 
     fn add<'p, T>(
         &mut self,
-        kind: Kind,
+        kind: OpKind,
         path: impl IntoPath<'p>,
         data: Bytes,
-    ) -> (&mut Described, Handle<T>) {
+    ) -> (&mut PendingOp, Handle<T>) {
         let handle = Handle::new(self.id, self.ops.len());
-        self.ops.push(Described {
+        self.ops.push(PendingOp {
             kind,
             path: path.into_path().into_owned(),
             data,
@@ -240,13 +240,13 @@ impl<'c> Multi<'c> {
 
     /// Adds a create.
     pub fn create<'p>(&mut self, path: impl IntoPath<'p>, data: impl IntoData) -> MultiCreate<'_> {
-        let (op, handle) = self.add(Kind::Create, path, data.into_data());
+        let (op, handle) = self.add(OpKind::Create, path, data.into_data());
         MultiCreate { op, handle }
     }
 
     /// Adds a delete, of any version unless told otherwise.
     pub fn delete<'p>(&mut self, path: impl IntoPath<'p>) -> MultiDelete<'_> {
-        let (op, handle) = self.add(Kind::Delete, path, Bytes::new());
+        let (op, handle) = self.add(OpKind::Delete, path, Bytes::new());
         MultiDelete { op, handle }
     }
 
@@ -256,14 +256,14 @@ impl<'c> Multi<'c> {
         path: impl IntoPath<'p>,
         data: impl IntoData,
     ) -> MultiSetData<'_> {
-        let (op, handle) = self.add(Kind::SetData, path, data.into_data());
+        let (op, handle) = self.add(OpKind::SetData, path, data.into_data());
         MultiSetData { op, handle }
     }
 
     /// Adds a check: the multi fails unless the node exists, and has the [version](MultiCheck::version) if one is given. This is
     /// how a fencing token is enforced: check the lock's node in the transaction that writes under the lock.
     pub fn check<'p>(&mut self, path: impl IntoPath<'p>) -> MultiCheck<'_> {
-        let (op, handle) = self.add(Kind::Check, path, Bytes::new());
+        let (op, handle) = self.add(OpKind::Check, path, Bytes::new());
         MultiCheck { op, handle }
     }
 
@@ -279,52 +279,53 @@ impl<'c> Multi<'c> {
     /// with a name of your own into it, and look for that.
     pub async fn commit(self) -> Result<MultiResults, MultiError> {
         let Self { client, id, ops } = self;
-        let failed = |index: usize, error: Error, codes| MultiError {
+        let op_error = |index: usize, error: Error, codes| MultiError {
             id,
-            error: error.within(index, ops.len()),
-            failed: Some(index),
+            error: error.with_multi_position(index, ops.len()),
+            failed_index: Some(index),
             codes,
         };
-        let whole = |error| MultiError {
+        let request_error = |error| MultiError {
             id,
             error,
-            failed: None,
+            failed_index: None,
             codes: Vec::new(),
         };
-        let refused = |index| move |error| (index, error);
+        let with_index = |index| move |error| (index, error);
         let paths = ops.iter().enumerate();
-        let paths = paths.map(|(index, op)| op.path(client).map_err(refused(index)));
+        let paths = paths.map(|(index, op)| op.path(client).map_err(with_index(index)));
         let paths = paths
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|(index, error)| failed(index, error, Vec::new()))?;
+            .map_err(|(index, error)| op_error(index, error, Vec::new()))?;
         let requests = ops.iter().zip(&paths).enumerate();
         let requests =
-            requests.map(|(index, (op, path))| op.request(client, path).map_err(refused(index)));
+            requests.map(|(index, (op, path))| op.request(client, path).map_err(with_index(index)));
         let request = MultiRequest {
             ops: requests
                 .collect::<Result<_, _>>()
-                .map_err(|(index, error)| failed(index, error, Vec::new()))?,
+                .map_err(|(index, error)| op_error(index, error, Vec::new()))?,
         };
         // A multi of checks alone changes nothing, so it may run twice.
-        let writes = ops.iter().any(|op| !matches!(op.kind, Kind::Check));
-        let repeat = if writes {
-            Repeat::IfNotDone
+        let has_writes = ops.iter().any(|op| !matches!(op.kind, OpKind::Check));
+        let retry_when = if has_writes {
+            RetryWhen::IfNotDone
         } else {
-            Repeat::Always
+            RetryWhen::Always
         };
-        let call = Call::new(client, OpCode::MULTI, None).repeat(repeat);
-        let reply = call.send(&request).await.map_err(whole)?;
-        let response: MultiResponse<'_> = reply.decode("MultiResponse").map_err(whole)?;
+        let call = Call::new(client, OpCode::MULTI, None).retry_when(retry_when);
+        let reply = call.send(&request).await.map_err(request_error)?;
+        let response: MultiResponse<'_> = reply.decode("MultiResponse").map_err(request_error)?;
         let codes = codes(&response);
         if let Some(index) = codes.iter().position(|code| *code != ErrorCode::OK)
             && let Some((op, path)) = ops.get(index).zip(paths.get(index))
         {
-            let path = Some(path.shown().to_owned());
-            let error = Error::server(op.op(), path, codes[index]).asked_for(op.version);
-            let error = client.explained(error).await;
-            return Err(failed(index, error, codes));
+            let path = Some(path.client_path().to_owned());
+            let error =
+                Error::server(op.op(), path, codes[index]).with_expected_version(op.version);
+            let error = client.add_error_hints(error).await;
+            return Err(op_error(index, error, codes));
         }
-        let results = read(client, &ops, response).map_err(whole)?;
+        let results = decode_results(client, &ops, response).map_err(request_error)?;
         Ok(MultiResults {
             id,
             results,
@@ -343,30 +344,34 @@ fn codes(response: &MultiResponse<'_>) -> Vec<ErrorCode> {
 }
 
 /// From what the server answered to a multi that went well to what the caller gets.
-fn read(
+fn decode_results(
     client: &Client,
-    ops: &[Described],
+    ops: &[PendingOp],
     response: MultiResponse<'_>,
-) -> Result<Vec<Outcome>, Error> {
-    let odd = |what: &'static str| Error::protocol(OpCode::MULTI, None, what);
+) -> Result<Vec<OpResult>, Error> {
+    let protocol_error = |message: &'static str| Error::protocol(OpCode::MULTI, None, message);
     if response.results.len() != ops.len() {
-        return Err(odd("a multi was answered with another number of results"));
+        return Err(protocol_error(
+            "a multi was answered with another number of results",
+        ));
     }
     let created = |path: &str, stat| {
-        let path = ZPathBuf::new(client.view().strip(path))
-            .map_err(|_| odd("a multi answered with a malformed path"))?;
-        Ok(Outcome::Created(MultiCreated { path, stat }))
+        let path = ZPathBuf::new(client.view().strip_root(path))
+            .map_err(|_| protocol_error("a multi answered with a malformed path"))?;
+        Ok(OpResult::Created(MultiCreated { path, stat }))
     };
     let results = ops.iter().zip(response.results);
     let results = results.map(|(op, result)| match (op.kind, result) {
         // Servers older than 3.9 answer every create with a path alone.
-        (Kind::Create, MultiResult::Create(path)) => created(path.or_empty(), None),
-        (Kind::Create, MultiResult::Create2(path, stat)) => created(path.or_empty(), Some(stat)),
-        (Kind::SetData, MultiResult::SetData(stat)) => Ok(Outcome::Set(stat)),
-        (Kind::Delete, MultiResult::Delete) | (Kind::Check, MultiResult::Check) => {
-            Ok(Outcome::Done(Done))
+        (OpKind::Create, MultiResult::Create(path)) => created(path.or_empty(), None),
+        (OpKind::Create, MultiResult::Create2(path, stat)) => created(path.or_empty(), Some(stat)),
+        (OpKind::SetData, MultiResult::SetData(stat)) => Ok(OpResult::Set(stat)),
+        (OpKind::Delete, MultiResult::Delete) | (OpKind::Check, MultiResult::Check) => {
+            Ok(OpResult::Done(Done))
         }
-        _ => Err(odd("an operation in a multi was answered as another")),
+        _ => Err(protocol_error(
+            "an operation in a multi was answered as another",
+        )),
     });
     results.collect()
 }

@@ -8,7 +8,7 @@ use zk_proto::session::{MultiOp, MultiRequest, MultiResponse, MultiResult, PathW
 
 use super::call::{Call, ViewPath};
 use super::data::NodeData;
-use super::explain::answer;
+use super::explain::await_reply;
 use super::multi_results::{Handle, next_id};
 use super::path::IntoPath;
 use crate::client::Client;
@@ -39,7 +39,7 @@ pub struct MultiRead<'c> {
     ops: Vec<MultiOp<'static>>,
     /// What each read is of, for errors.
     paths: Vec<String>,
-    refused: Option<Error>,
+    path_error: Option<Error>,
 }
 
 impl<'c> MultiRead<'c> {
@@ -49,7 +49,7 @@ impl<'c> MultiRead<'c> {
             id: next_id(),
             ops: Vec::new(),
             paths: Vec::new(),
-            refused: None,
+            path_error: None,
         }
     }
 
@@ -63,10 +63,10 @@ impl<'c> MultiRead<'c> {
         self.paths.push(path.clone().into_owned());
         match ViewPath::new(self.client, OpCode::MULTI_READ, path) {
             Ok(path) => self.ops.push(op(PathWatchRequest {
-                path: path.full().to_owned().into(),
+                path: path.server_path().to_owned().into(),
                 watch: false,
             })),
-            Err(error) => self.refused = self.refused.take().or(Some(error)),
+            Err(error) => self.path_error = self.path_error.take().or(Some(error)),
         }
         handle
     }
@@ -101,16 +101,16 @@ impl<'c> MultiRead<'c> {
     ///
     /// Safe.
     pub async fn commit(self) -> Result<MultiReadResults, Error> {
-        if let Some(error) = self.refused {
+        if let Some(error) = self.path_error {
             return Err(error);
         }
         let request = MultiRequest { ops: self.ops };
         let call = Call::read(self.client, OpCode::MULTI_READ, None);
-        let reply = answer!(self.client, call.send(&request));
+        let reply = await_reply!(self.client, call.send(&request));
         let response: MultiResponse<'_> = reply.decode("MultiResponse")?;
-        let odd = |what| Error::protocol(OpCode::MULTI_READ, None, what);
+        let protocol_error = |message| Error::protocol(OpCode::MULTI_READ, None, message);
         if response.results.len() != request.ops.len() {
-            return Err(odd(
+            return Err(protocol_error(
                 "a batch of reads was answered with another number of results",
             ));
         }
@@ -122,28 +122,32 @@ impl<'c> MultiRead<'c> {
             .map(|((op, path), result)| match (op, result) {
                 (_, MultiResult::Error(code)) => {
                     let path = Some(path.clone());
-                    Ok(Read::Failed(Error::server(OpCode::MULTI_READ, path, code)))
+                    Ok(ReadResult::Failed(Error::server(
+                        OpCode::MULTI_READ,
+                        path,
+                        code,
+                    )))
                 }
                 (MultiOp::GetData(_), MultiResult::GetData(data, stat)) => {
                     let data = data.unwrap_or_default();
-                    let node = NodeData { data, stat }.seen_by(self.client, path);
-                    Ok(node.map_or_else(Read::Failed, Read::Data))
+                    let node = NodeData { data, stat }.decoded_for(self.client, path);
+                    Ok(node.map_or_else(ReadResult::Failed, ReadResult::Data))
                 }
                 (MultiOp::GetChildren(_), MultiResult::GetChildren(names)) => {
                     let names = names.unwrap_or_default();
-                    Ok(Read::Children(
+                    Ok(ReadResult::Children(
                         names
                             .iter()
                             .map(|name| name.or_empty().to_owned())
                             .collect(),
                     ))
                 }
-                _ => Err(odd("a read in a batch was answered as another")),
+                _ => Err(protocol_error("a read in a batch was answered as another")),
             });
         let mut results = results.collect::<Result<Vec<_>, _>>()?;
         for result in &mut results {
-            if let Read::Failed(error) = result {
-                *error = self.client.explained(error.clone()).await;
+            if let ReadResult::Failed(error) = result {
+                *error = self.client.add_error_hints(error.clone()).await;
             }
         }
         Ok(MultiReadResults {
@@ -154,7 +158,7 @@ impl<'c> MultiRead<'c> {
 }
 
 #[derive(Debug)]
-enum Read {
+enum ReadResult {
     Data(NodeData),
     Children(Vec<String>),
     Failed(Error),
@@ -164,7 +168,7 @@ enum Read {
 #[derive(Debug)]
 pub struct MultiReadResults {
     id: u64,
-    results: Vec<Read>,
+    results: Vec<ReadResult>,
 }
 
 impl MultiReadResults {
@@ -183,7 +187,7 @@ impl MultiReadResults {
             "the handle came from the batch that was committed"
         );
         match &self.results[handle.index()] {
-            Read::Failed(error) => Err(error.clone()),
+            ReadResult::Failed(error) => Err(error.clone()),
             _ => Ok(T::of(self, handle.index())
                 .expect("a handle has the type of its read; `commit` checked the answer")),
         }
@@ -205,7 +209,7 @@ mod sealed {
 
 impl MultiReadOutcome for NodeData {
     fn of(results: &MultiReadResults, index: usize) -> Option<&Self> {
-        if let Read::Data(data) = results.results.get(index)? {
+        if let ReadResult::Data(data) = results.results.get(index)? {
             Some(data)
         } else {
             None
@@ -215,7 +219,7 @@ impl MultiReadOutcome for NodeData {
 
 impl MultiReadOutcome for Vec<String> {
     fn of(results: &MultiReadResults, index: usize) -> Option<&Self> {
-        if let Read::Children(names) = results.results.get(index)? {
+        if let ReadResult::Children(names) = results.results.get(index)? {
             Some(names)
         } else {
             None

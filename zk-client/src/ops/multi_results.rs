@@ -11,19 +11,19 @@ use zk_proto::{ErrorCode, Stat, ZPathBuf, Zxid};
 use crate::error::Error;
 
 /// Distinguishes the handles of one multi from those of all others in the process.
-static NEXT_MULTI: AtomicU64 = AtomicU64::new(0);
+static NEXT_MULTI_ID: AtomicU64 = AtomicU64::new(0);
 
 /// Refers to one operation of one multi, and knows the type of its result.
 pub struct Handle<T> {
-    multi: u64,
+    multi_id: u64,
     index: usize,
     result: PhantomData<fn() -> T>,
 }
 
 impl<T> Handle<T> {
-    pub(super) fn new(multi: u64, index: usize) -> Self {
+    pub(super) fn new(multi_id: u64, index: usize) -> Self {
         Self {
-            multi,
+            multi_id,
             index,
             result: PhantomData,
         }
@@ -34,8 +34,8 @@ impl<T> Handle<T> {
         self.index
     }
 
-    pub(super) fn belongs_to(&self, multi: u64) -> bool {
-        self.multi == multi
+    pub(super) fn belongs_to(&self, multi_id: u64) -> bool {
+        self.multi_id == multi_id
     }
 }
 
@@ -54,7 +54,7 @@ impl<T> fmt::Debug for Handle<T> {
 }
 
 pub(super) fn next_id() -> u64 {
-    NEXT_MULTI.fetch_add(1, Ordering::Relaxed)
+    NEXT_MULTI_ID.fetch_add(1, Ordering::Relaxed)
 }
 
 /// What a create inside a multi yields.
@@ -72,7 +72,7 @@ pub struct MultiCreated {
 pub struct Done;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum OpResult {
     Created(MultiCreated),
     Set(Stat),
     Done(Done),
@@ -83,7 +83,7 @@ pub(super) enum Outcome {
 #[doc(alias("OpResult", "CuratorTransactionResult"))]
 pub struct MultiResults {
     pub(super) id: u64,
-    pub(super) results: Vec<Outcome>,
+    pub(super) results: Vec<OpResult>,
     pub(super) zxid: Zxid,
 }
 
@@ -144,7 +144,7 @@ macro_rules! outcome {
         impl MultiOutcome for $type {
             fn of(results: &MultiResults, index: usize) -> Option<&Self> {
                 match results.results.get(index)? {
-                    Outcome::$variant(value) => Some(value),
+                    OpResult::$variant(value) => Some(value),
                     _ => None,
                 }
             }
@@ -161,7 +161,7 @@ outcome!(Done, Done);
 pub struct MultiError {
     pub(super) id: u64,
     pub(super) error: Error,
-    pub(super) failed: Option<usize>,
+    pub(super) failed_index: Option<usize>,
     pub(super) codes: Vec<ErrorCode>,
 }
 
@@ -171,7 +171,7 @@ impl fmt::Debug for MultiError {
         if f.alternate() {
             f.debug_struct("MultiError")
                 .field("error", &self.error)
-                .field("failed", &self.failed)
+                .field("failed", &self.failed_index)
                 .field("codes", &self.codes)
                 .finish_non_exhaustive()
         } else {
@@ -187,13 +187,13 @@ impl MultiError {
     }
 
     /// Index of the operation that failed, from 0; `None` where the request as a whole did.
-    pub fn failed(&self) -> Option<usize> {
-        self.failed
+    pub fn failed_index(&self) -> Option<usize> {
+        self.failed_index
     }
 
     /// Whether the operation of `handle` is the one that failed.
-    pub fn is_at<T>(&self, handle: Handle<T>) -> bool {
-        handle.belongs_to(self.id) && self.failed == Some(handle.index)
+    pub fn is_caused_by<T>(&self, handle: Handle<T>) -> bool {
+        handle.belongs_to(self.id) && self.failed_index == Some(handle.index)
     }
 
     /// The code of the failed operation.

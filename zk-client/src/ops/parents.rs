@@ -11,10 +11,10 @@ use super::call::{Call, ViewPath};
 use super::create_options::CreateOptions;
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::{Budget, Repeat};
+use crate::retry::{RetryBudget, RetryWhen};
 
 /// How many more `NO_NODE`s than ancestors are borne: each of the surplus is a node that vanished meanwhile.
-const MAX_VANISHED: usize = 8;
+const MAX_EXTRA_NO_NODE_RETRIES: usize = 8;
 
 /// Creates `path` (as the view of `client` sees it) and its missing ancestors, up to but without the root that the
 /// connect string gave. What exists already is left as it is. False if `path` is that root: there is nothing to make.
@@ -23,32 +23,35 @@ pub(crate) async fn make(
     path: &str,
     mode: CreateMode,
     acl: Option<&[Acl]>,
-    budget: &mut Budget,
+    budget: &mut RetryBudget,
 ) -> Result<bool, Error> {
     let mut options = CreateOptions::from(mode);
     if let Some(acl) = acl {
         options.set_acl(acl.to_vec());
     }
     // From here on paths are those of the base view, so that a namespace is an ancestor like any other.
-    let full = client.view().full(path.into(), false).into_owned();
+    let server_path = client.view().server_path(path.into(), false).into_owned();
     let client = &client.base_view();
-    let mut missing = vec![client.view().strip(&full).to_owned()];
+    let mut missing = vec![client.view().strip_root(&server_path).to_owned()];
     if missing[0] == "/" {
         return Ok(false);
     }
-    let mut absences_left = missing[0].matches('/').count() + MAX_VANISHED;
+    let mut retries_left = missing[0].matches('/').count() + MAX_EXTRA_NO_NODE_RETRIES;
     while let Some(path) = missing.last() {
         let target = ViewPath::new(client, OpCode::CREATE2, path.as_str().into())?;
         let acl = client.view().acl(path);
         let checked = options
             .check(acl.as_deref())
-            .map_err(|error| Error::refused(OpCode::CREATE2, path, error))?;
+            .map_err(|error| Error::invalid_request(OpCode::CREATE2, path, error))?;
         // Making an empty ancestor twice is making it once.
-        let made = Call::new(client, checked.opcode(), Some(&target))
-            .repeat(Repeat::Always)
-            .send_in(budget, &checked.request(target.full().into(), Bytes::new()))
+        let result = Call::new(client, checked.opcode(), Some(&target))
+            .retry_when(RetryWhen::Always)
+            .send_with_budget(
+                budget,
+                &checked.request(target.server_path().into(), Bytes::new()),
+            )
             .await;
-        let Err(error) = made else {
+        let Err(error) = result else {
             missing.pop();
             continue;
         };
@@ -57,9 +60,9 @@ pub(crate) async fn make(
                 missing.pop();
             }
             Some(ErrorCode::NO_NODE)
-                if absences_left > 0 && path.rfind('/').is_some_and(|slash| slash > 0) =>
+                if retries_left > 0 && path.rfind('/').is_some_and(|slash| slash > 0) =>
             {
-                absences_left -= 1;
+                retries_left -= 1;
                 let parent = path[..path.rfind('/').unwrap_or(0)].to_owned();
                 missing.push(parent);
             }
@@ -73,9 +76,13 @@ pub(crate) async fn make(
     Ok(true)
 }
 
-async fn exists(client: &Client, path: &ViewPath<'_>, budget: &mut Budget) -> Result<bool, Error> {
+async fn exists(
+    client: &Client,
+    path: &ViewPath<'_>,
+    budget: &mut RetryBudget,
+) -> Result<bool, Error> {
     match Call::read(client, OpCode::EXISTS, Some(path))
-        .send_in(budget, &path.unwatched())
+        .send_with_budget(budget, &path.unwatched_request())
         .await
     {
         Ok(_) => Ok(true),

@@ -16,9 +16,9 @@ use zk_proto::{ZPath, ZPathBuf};
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # client.create("/app/config", "on").with_parents().await?;
 /// use zk_client::{ZPath, zpath};
-/// const CONFIG: ZPath<'static> = zpath!("/app/config"); // checked when it is compiled
+/// const CONFIG_PATH: ZPath<'static> = zpath!("/app/config"); // checked when it is compiled
 ///
-/// client.get_data(CONFIG).await?;
+/// client.get_data(CONFIG_PATH).await?;
 /// client.get_data("/app/config").await?;
 /// client.get_data(format!("/app/{}", "config")).await?;
 /// # Ok(()) }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 /// Length of the prefix: `_c_`, 36 characters of UUID, `-`.
 pub const PREFIX_LEN: usize = 40;
-const MARK: &str = "_c_";
+const PROTECTED_PREFIX: &str = "_c_";
 
 thread_local! {
     static SEEDED_IDS: RefCell<Option<fastrand::Rng>> = const { RefCell::new(None) };
@@ -36,12 +36,17 @@ pub fn seed_ids_for_simulation(seed: u64) {
 /// `_c_<uuid>-`: what the name of every node made by the logical create `id` begins with.
 pub fn prefix(id: Uuid) -> String {
     let mut text = [0; PREFIX_LEN];
-    [MARK, id.hyphenated().encode_lower(&mut text), "-"].concat()
+    [
+        PROTECTED_PREFIX,
+        id.hyphenated().encode_lower(&mut text),
+        "-",
+    ]
+    .concat()
 }
 
 /// A UUID for the next attempt, where a node of the last one is still there and does not count. It has the version of the old one, by
 /// which its creator may know its nodes.
-pub(crate) fn another(id: Uuid) -> Uuid {
+pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
     const VERSION: usize = 6;
     let mut bytes = random_id().into_bytes();
     bytes[VERSION] = (id.as_bytes()[VERSION] & 0xf0) | (bytes[VERSION] & 0x0f);
@@ -62,8 +67,8 @@ pub fn id(name: &str) -> Option<Uuid> {
         return None;
     }
     let text = name
-        .strip_prefix(MARK)?
-        .get(..PREFIX_LEN - MARK.len() - 1)?;
+        .strip_prefix(PROTECTED_PREFIX)?
+        .get(..PREFIX_LEN - PROTECTED_PREFIX.len() - 1)?;
     // `try_parse` also takes braces and URNs; those have another length, so only the hyphenated form can pass here.
     Uuid::try_parse(text).ok()
 }
@@ -101,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn curators_sample_is_read_and_written() {
+    fn curator_protected_name_round_trips() {
         assert_eq!(format!("{}lock-0000000003", prefix(uuid())), NAME);
         assert_eq!(prefix(uuid()).len(), PREFIX_LEN);
         assert_eq!(id(NAME), Some(uuid()));
@@ -109,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_protected_is_left_alone() {
+    fn unprotected_names_are_unchanged() {
         let braces = "_c_{870f69b4-5e3c-4dcb-94b0-278556d776}-x";
         let bare = &NAME[..PREFIX_LEN];
         let no_dash = NAME.replacen("1f-lock", "1f_lock", 1);
@@ -128,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn own_node_is_found_by_prefix_and_the_oldest_wins() {
+    fn find_returns_oldest_node_with_own_prefix() {
         let other = "_c_00000000-0000-4000-8000-000000000000-lock-0000000001";
         let later = NAME.replace("0003", "0009");
         assert_eq!(find(uuid(), [other, later.as_str(), NAME]), Some(NAME));

@@ -12,13 +12,13 @@ use zk_proto::{ErrorCode, OpCode, Stat};
 use super::call::{Call, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
-use super::explain::answer;
+use super::explain::await_reply;
 use super::into_future;
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::WatchKind;
 use crate::error::Error;
-use crate::schema::Act;
+use crate::schema::SchemaAction;
 use crate::watch::{OneshotWatch, PersistentWatch};
 
 macro_rules! watched {
@@ -64,18 +64,18 @@ impl WatchedExists<'_> {
     /// Safe: no watch is left behind.
     pub async fn send(self) -> Result<(Option<Stat>, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
-        path.allow(self.client, OpCode::EXISTS, Act::Watch)?;
+        path.check_schema(self.client, OpCode::EXISTS, SchemaAction::Watch)?;
         let request = PathWatchRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             watch: true,
         };
         let call = Call::read(self.client, OpCode::EXISTS, Some(&path)).watch(WatchKind::Exists);
-        let mut reply = answer!(self.client, call.send(&request));
+        let mut reply = await_reply!(self.client, call.send(&request));
         let stat = match reply.code() {
             ErrorCode::OK => Some(reply.decode::<StatResponse>("StatResponse")?.stat),
             _ => None,
         };
-        let (registration, path) = reply.registration(&path)?;
+        let (registration, path) = reply.take_registration(&path)?;
         Ok((
             stat,
             OneshotWatch::new(registration, self.client.shared_view(), path),
@@ -97,15 +97,15 @@ impl WatchedGetData<'_> {
     /// Safe: no watch is left behind.
     pub async fn send(self) -> Result<(NodeData, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
-        path.allow(self.client, OpCode::GET_DATA, Act::Watch)?;
+        path.check_schema(self.client, OpCode::GET_DATA, SchemaAction::Watch)?;
         let request = PathWatchRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             watch: true,
         };
         let call = Call::read(self.client, OpCode::GET_DATA, Some(&path)).watch(WatchKind::Data);
-        let mut reply = answer!(self.client, call.send(&request));
-        let node = NodeData::read(&reply)?.seen_by(self.client, path.shown())?;
-        let (registration, path) = reply.registration(&path)?;
+        let mut reply = await_reply!(self.client, call.send(&request));
+        let node = NodeData::from_reply(&reply)?.decoded_for(self.client, path.client_path())?;
+        let (registration, path) = reply.take_registration(&path)?;
         Ok((
             node,
             OneshotWatch::new(registration, self.client.shared_view(), path),
@@ -127,16 +127,16 @@ impl WatchedGetChildren<'_> {
     /// Safe: no watch is left behind.
     pub async fn send(self) -> Result<(Children, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
-        path.allow(self.client, OpCode::GET_CHILDREN2, Act::Watch)?;
+        path.check_schema(self.client, OpCode::GET_CHILDREN2, SchemaAction::Watch)?;
         let request = PathWatchRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             watch: true,
         };
         let call =
             Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path)).watch(WatchKind::Child);
-        let mut reply = answer!(self.client, call.send(&request));
-        let children = Children::read(&reply)?;
-        let (registration, path) = reply.registration(&path)?;
+        let mut reply = await_reply!(self.client, call.send(&request));
+        let children = Children::from_reply(&reply)?;
+        let (registration, path) = reply.take_registration(&path)?;
         Ok((
             children,
             OneshotWatch::new(registration, self.client.shared_view(), path),
@@ -161,7 +161,7 @@ into_future!(WatchedGetChildren => (Children, OneshotWatch));
 /// while let Some(event) = changes.next().await {
 ///     match event.kind {
 ///         EventKind::Gap => { /* events may be missing: read everything again */ }
-///         EventKind::End => println!("the session is over"),
+///         EventKind::Closed => println!("the session is over"),
 ///         kind => println!("{kind:?} {}", event.path),
 ///     }
 /// #   break;
@@ -204,23 +204,23 @@ impl Watch<'_> {
     /// Safe: no watch is left behind.
     pub async fn send(self) -> Result<PersistentWatch, Error> {
         let path = ViewPath::new(self.client, OpCode::ADD_WATCH, self.path)?;
-        path.allow(self.client, OpCode::ADD_WATCH, Act::Watch)?;
+        path.check_schema(self.client, OpCode::ADD_WATCH, SchemaAction::Watch)?;
         let (mode, kind) = if self.recursive {
             (AddWatchMode::PERSISTENT_RECURSIVE, WatchKind::Recursive)
         } else {
             (AddWatchMode::PERSISTENT, WatchKind::Persistent)
         };
         let request = AddWatchRequest {
-            path: path.full().into(),
+            path: path.server_path().into(),
             mode,
         };
         let mut reply = Call::read(self.client, OpCode::ADD_WATCH, Some(&path))
             .watch(kind)
             .send(&request)
             .await?;
-        let (registration, path) = reply.registration(&path)?;
+        let (registration, path) = reply.take_registration(&path)?;
         if let Some(events) = self.buffer {
-            registration.limit(events);
+            registration.set_capacity(events);
         }
         let view = self.client.shared_view();
         Ok(PersistentWatch::new(registration, view, path))

@@ -9,7 +9,7 @@ use zk_proto::{ErrorCode, SessionId};
 
 use crate::error::Error;
 use crate::ops::ANY_VERSION;
-use crate::ops::delete::Identity;
+use crate::ops::delete::NodeIdentity;
 use crate::view::View;
 
 /// Something that must be gone. Paths are the server's, without regard to any view, unless the job has one.
@@ -22,12 +22,12 @@ pub(crate) enum Job {
         /// Its version.
         version: i32,
         /// The only session in which it may be deleted; any if none is given.
-        only_in: Option<SessionId>,
+        pinned_session: Option<SessionId>,
         /// Which node at the path to delete; `None` if the name is unique.
-        identity: Option<Identity>,
+        identity: Option<NodeIdentity>,
     },
     /// Delete this node with all below it.
-    Sweep {
+    DeleteRecursive {
         /// The view that was asked: its schemas say what may be deleted, and it may be one of a single session.
         view: Box<View>,
         /// The node, as the view shows it.
@@ -37,10 +37,10 @@ pub(crate) enum Job {
         /// How many nodes one transaction deletes.
         batch: usize,
         /// Which node at the path to delete; `None` if the name is unique.
-        identity: Option<Identity>,
+        identity: Option<NodeIdentity>,
     },
     /// Find the node that a protected create with this UUID may have made, and delete it.
-    Find {
+    DeleteProtected {
         /// Where it would be.
         parent: String,
         /// What its name begins with.
@@ -54,27 +54,27 @@ impl Job {
         Self::Delete {
             path,
             version: ANY_VERSION,
-            only_in: None,
+            pinned_session: None,
             identity: None,
         }
     }
 
-    pub(crate) fn find(parent: String, id: Uuid) -> Self {
-        Self::Find { parent, id }
+    pub(crate) fn delete_protected(parent: String, id: Uuid) -> Self {
+        Self::DeleteProtected { parent, id }
     }
 }
 
 /// A job that is neither done nor refused. Dropped so, it is named: its client has ended.
 #[derive(Debug)]
-pub(crate) struct Unsettled(pub(super) Option<Job>);
+pub(crate) struct PendingJob(pub(super) Option<Job>);
 
-impl Unsettled {
-    pub(super) fn settle(mut self) {
+impl PendingJob {
+    pub(super) fn complete(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Unsettled {
+impl Drop for PendingJob {
     fn drop(&mut self) {
         if let Some(job) = self.0.take() {
             tracing::debug!(
@@ -88,24 +88,24 @@ impl Drop for Unsettled {
 /// The way into the worker's queue. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Reaper {
-    queue: mpsc::UnboundedSender<Unsettled>,
+    queue: mpsc::UnboundedSender<PendingJob>,
 }
 
 impl Reaper {
     /// The queue and its other end, for the [worker](super::worker::run).
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<Unsettled>) {
+    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<PendingJob>) {
         let (queue, jobs) = mpsc::unbounded_channel();
         (Self { queue }, jobs)
     }
 
     /// Leaves a job to the worker. Never blocks. After the client's end it is only logged: the session is over.
     pub(crate) fn push(&self, job: Job) {
-        drop(self.queue.send(Unsettled(Some(job))));
+        drop(self.queue.send(PendingJob(Some(job))));
     }
 
     /// A job that is left to the worker unless it is disarmed first.
-    pub(crate) fn ticket(&self, job: Job) -> Ticket {
-        Ticket {
+    pub(crate) fn cleanup_guard(&self, job: Job) -> CleanupGuard {
+        CleanupGuard {
             armed: Some((self.clone(), job)),
         }
     }
@@ -114,18 +114,18 @@ impl Reaper {
 /// A job that becomes the worker's when this value is dropped: the safety line of an operation under way.
 #[derive(Debug)]
 #[must_use = "a ticket that is dropped at once hands its job to the worker"]
-pub(crate) struct Ticket {
+pub(crate) struct CleanupGuard {
     armed: Option<(Reaper, Job)>,
 }
 
-impl Ticket {
+impl CleanupGuard {
     /// The job turned out to be unnecessary.
     pub(crate) fn disarm(mut self) {
         self.armed = None;
     }
 }
 
-impl Drop for Ticket {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if let Some((reaper, job)) = self.armed.take() {
             reaper.push(job);
@@ -134,6 +134,6 @@ impl Drop for Ticket {
 }
 
 /// Whether another attempt may do better: a server that takes no writes now is left for one that does, or joins its ensemble.
-pub(crate) fn may_pass(error: &Error) -> bool {
+pub(crate) fn is_retryable(error: &Error) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }

@@ -6,22 +6,22 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use zk_proto::ZPath;
 
-use super::queue::{Job, Unsettled, may_pass};
+use super::queue::{Job, PendingJob, is_retryable};
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
-use crate::ops::delete::Identity;
+use crate::ops::delete::NodeIdentity;
 use crate::ops::{ANY_VERSION, join, protected};
 use crate::view::View;
 
 /// How many jobs are under way at once.
-const MAX_CONCURRENT: usize = 32;
+const MAX_CONCURRENT_JOBS: usize = 32;
 /// The wait after a failure that may pass without a change of the connection's state (a moved session, a throttled
 /// server). Doubles up to the longest.
-const FIRST_WAIT: Duration = Duration::from_millis(50);
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// After this long without an answer the attempt is dropped and begun anew: an attempt holds the client, and a client
 /// that everybody else let go must end.
-const LONGEST_ATTEMPT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Leaves a node to the client's background worker, which deletes it, any version, through lost connections until it
@@ -42,12 +42,15 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn delete_in_background(&self, path: ZPath<'_>) {
-        let path = self.view().full(path.as_str().into(), false).into_owned();
+        let path = self
+            .view()
+            .server_path(path.as_str().into(), false)
+            .into_owned();
         self.reaper().push(Job::Delete {
             path,
             version: ANY_VERSION,
-            only_in: self.view().session(),
-            identity: Some(Identity::default()),
+            pinned_session: self.view().pinned_session(),
+            identity: Some(NodeIdentity::default()),
         });
     }
 
@@ -55,7 +58,10 @@ impl Client {
     /// [unique name](crate::Delete::unique_name). It is deleted without being read first, and
     /// in any session, even if this view is bound to one.
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
-        let path = self.view().full(path.as_str().into(), false).into_owned();
+        let path = self
+            .view()
+            .server_path(path.as_str().into(), false)
+            .into_owned();
         self.reaper().push(Job::delete_unique(path));
     }
 }
@@ -63,18 +69,18 @@ impl Client {
 /// The worker. Ends when the last handle of the client is gone, or the client is closed.
 ///
 /// Holds no strong handle of the client while it waits: it must not keep alive what it serves.
-pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<Unsettled>, client: WeakClient) {
-    let mut under_way = JoinSet::new();
+pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: WeakClient) {
+    let mut running = JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            Some(finished) = under_way.join_next() => {
+            Some(finished) = running.join_next() => {
                 if let Err(error) = finished {
                     tracing::error!(%error, "a background delete ended abnormally");
                 }
             }
-            job = jobs.recv(), if under_way.len() < MAX_CONCURRENT => match job {
-                Some(job) => drop(under_way.spawn(work(job, client.clone()))),
+            job = jobs.recv(), if running.len() < MAX_CONCURRENT_JOBS => match job {
+                Some(job) => drop(running.spawn(run_job(job, client.clone()))),
                 None => return,
             },
         }
@@ -82,15 +88,15 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<Unsettled>, client: We
 }
 
 /// Repeats one job until it is settled.
-async fn work(unsettled: Unsettled, client: WeakClient) {
+async fn run_job(pending: PendingJob, client: WeakClient) {
     let mut failures = 0u32;
-    while let Some(job) = &unsettled.0 {
-        let mut connected = match client.upgrade() {
+    while let Some(job) = &pending.0 {
+        let mut states = match client.upgrade() {
             Some(client) => client.state_changes(),
             None => return,
         };
         // Without a strong handle: a client that was let go while disconnected must not be held by its own worker.
-        if connected
+        if states
             .wait_for(|state| state.is_connected())
             .await
             .is_none()
@@ -102,20 +108,20 @@ async fn work(unsettled: Unsettled, client: WeakClient) {
         };
         let bare = strong.bare_view();
         let attempt = attempt(&bare, job);
-        let settled = match job {
+        let result = match job {
             // It takes as long as there are nodes, and would never come to an end if it began anew all the time.
-            Job::Sweep { .. } => tokio::select! {
+            Job::DeleteRecursive { .. } => tokio::select! {
                 biased;
-                settled = attempt => Some(settled),
-                _ = connected.wait_for(|state| !state.is_connected()) => None,
+                result = attempt => Some(result),
+                _ = states.wait_for(|state| !state.is_connected()) => None,
             },
-            _ => tokio::time::timeout(LONGEST_ATTEMPT, attempt).await.ok(),
+            _ => tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await.ok(),
         };
-        match settled {
-            Some(Ok(())) => return unsettled.settle(),
-            Some(Err(error)) if !may_pass(&error) => {
+        match result {
+            Some(Ok(())) => return pending.complete(),
+            Some(Err(error)) if !is_retryable(&error) => {
                 strong.report_background_error("a background delete is given up", error);
-                return unsettled.settle();
+                return pending.complete();
             }
             Some(Err(error)) => {
                 tracing::debug!(?job, %error, "a background delete will be repeated");
@@ -128,10 +134,10 @@ async fn work(unsettled: Unsettled, client: WeakClient) {
         drop((bare, strong));
         // The first repetition goes out with the next connection; the others must not hammer a server that refuses.
         if failures > 0 {
-            let wait = FIRST_WAIT
+            let backoff = MIN_BACKOFF
                 .saturating_mul(1 << failures.min(10))
-                .min(LONGEST_WAIT);
-            tokio::time::sleep(wait).await;
+                .min(MAX_BACKOFF);
+            tokio::time::sleep(backoff).await;
         }
         failures = failures.saturating_add(1);
     }
@@ -143,19 +149,19 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
         Job::Delete {
             path,
             version,
-            only_in,
+            pinned_session,
             identity,
         } => {
-            let bound = only_in.map(|session| client.with_session(session));
-            let delete = bound.as_ref().unwrap_or(client).delete(path);
+            let pinned = pinned_session.map(|session| client.with_session(session));
+            let delete = pinned.as_ref().unwrap_or(client).delete(path);
             let deleted = delete
                 .version(*version)
                 .for_job(identity.as_ref())
                 .send()
                 .await;
-            in_time(deleted, bound.is_some())
+            ignore_pinned_expiry(deleted, pinned.is_some())
         }
-        Job::Sweep {
+        Job::DeleteRecursive {
             view,
             path,
             version,
@@ -169,9 +175,9 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
                 .for_job(identity.as_ref())
                 .send()
                 .await;
-            in_time(deleted, view.session().is_some())
+            ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
-        Job::Find { parent, id } => {
+        Job::DeleteProtected { parent, id } => {
             // A create that the session's former server still passed on is committed before this sync is answered.
             client.sync(parent).await?;
             let children = match client.get_children(parent).send().await {
@@ -189,9 +195,9 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
 }
 
 /// What was to happen in one session or not at all is settled when that is over.
-fn in_time(deleted: Result<(), Error>, in_one_session: bool) -> Result<(), Error> {
+fn ignore_pinned_expiry(deleted: Result<(), Error>, is_pinned: bool) -> Result<(), Error> {
     match deleted {
-        Err(error) if in_one_session && matches!(error.kind(), ErrorKind::SessionExpired) => Ok(()),
+        Err(error) if is_pinned && matches!(error.kind(), ErrorKind::SessionExpired) => Ok(()),
         deleted => deleted,
     }
 }

@@ -5,14 +5,14 @@
 //! * **How long to wait** is a [`RetryPolicy`]: a pure function of the attempt and of the time since the first one. It
 //!   knows no client, no clock and no sleep. Curator's family is here under Curator's names; any iterator of
 //!   [`Duration`](std::time::Duration)s and any of `backon`'s builders makes one too ([`Delays`]).
-//! * **What may be repeated** is decided by [`Repeat`] and by what the error knows of its own outcome (the table below).
+//! * **What may be repeated** is decided by [`RetryWhen`] and by what the error knows of its own outcome (the table below).
 //! * **The loop** is [`Retry`]: policy, deadline, sleep.
 //!
 //! # By default
 //!
 //! A client repeats what is safe for everybody, up to ten times, after waits of at most a second: reads, and writes that say
 //! that they may be repeated (`protected`, `idempotent`). Two errors are final: no server was found for as long as a request
-//! [waits for one](crate::ClientBuilder::connect_patience), and a write that was not sent because an earlier write was lost with
+//! [waits for one](crate::ClientBuilder::connection_timeout), and a write that was not sent because an earlier write was lost with
 //! the connection. Repeated, the later one might happen without the earlier one.
 //!
 //! A request that is not sent yet needs no repetition: it waits for the next connection, and for the next session.
@@ -51,5 +51,5 @@ pub use policy::{
     BoundedExponentialBackoff, Delays, ExponentialBackoff, RetryForever, RetryNTimes, RetryOneTime,
     RetryPolicy, RetryUntilElapsed,
 };
-pub(crate) use run::{Budget, Retries, Verdict};
-pub use run::{Repeat, Retry};
+pub use run::{Retry, RetryWhen};
+pub(crate) use run::{RetryBudget, RetryDecision, RetryMode};

@@ -271,7 +271,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn counted_policies_stop_after_their_number() {
+    fn counted_policies_stop_after_max_retries() {
         let n = RetryNTimes::new(3, MS);
         assert_eq!(
             (0..5).map(|a| n.delay(a, MS)).collect::<Vec<_>>(),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn forever_never_ends_and_never_spins() {
+    fn retry_forever_never_gives_up_or_spins() {
         let forever = RetryForever::new(Duration::ZERO);
         assert_eq!(
             forever.delay(u32::MAX, Duration::MAX),
@@ -293,14 +293,14 @@ mod tests {
     }
 
     #[test]
-    fn until_elapsed_looks_only_at_the_clock() {
+    fn until_elapsed_ignores_attempt_count() {
         let policy = RetryUntilElapsed::new(MS * 100, MS * 40);
         assert_eq!(policy.delay(1000, MS * 99), Some(MS * 40));
         assert_eq!(policy.delay(0, MS * 100), None);
     }
 
     #[test]
-    fn a_fixed_list_is_a_policy() {
+    fn delays_accepts_fixed_list() {
         let policy = Delays::new(vec![MS, MS * 2].into_iter());
         assert_eq!(
             (0..3).map(|a| policy.delay(a, MS)).collect::<Vec<_>>(),
@@ -328,7 +328,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exponential_stays_in_curators_range(seed: u64, base in 0u64..10_000, attempt in 0u32..100, max in 0u32..100) {
+        fn exponential_backoff_stays_in_curator_range(seed: u64, base in 0u64..10_000, attempt in 0u32..100, max in 0u32..100) {
             let policy = ExponentialBackoff::new(Duration::from_millis(base), max).seed(seed);
             let delay = policy.delay(attempt, Duration::ZERO);
             prop_assert_eq!(delay.is_some(), attempt < max);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn two_seeds_spread_out() {
+    fn different_seeds_give_different_delays() {
         let at = |seed| ExponentialBackoff::new(MS, 20).seed(seed).delay(15, MS);
         let distinct: std::collections::BTreeSet<_> = (0..32).map(at).collect();
         assert!(

@@ -1,7 +1,7 @@
 //! The retry loop: asks the policy, sleeps, keeps the deadline.
 //!
 //! Knows the clock of the runtime and the two questions that an [`Error`] answers (may it pass? was anything done?). It
-//! must not know operations: what may be repeated is handed in as a [`Repeat`].
+//! must not know operations: what may be repeated is handed in as a [`RetryWhen`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use zk_proto::OpCode;
 
 use super::policy::{BoundedExponentialBackoff, RetryPolicy};
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::trust::Trust;
+use crate::liveness::Liveness;
 
 /// What an operation allows after an attempt whose outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeat {
+pub enum RetryWhen {
     /// Repeat only what is known not to have happened.
     IfNotDone,
     /// The operation may run twice without harm (reads; writes that recognise their own work).
     Always,
 }
 
-impl Repeat {
+impl RetryWhen {
     /// Whether `error` leaves room for another attempt; the policy may still say no.
     ///
     /// Pure: this is the table of the [module page](super), without the rows that look a node up.
@@ -59,16 +59,16 @@ impl Retry {
         }
     }
 
-    /// Ends the whole call, waits included, `after` its start. An attempt that is under way at that moment is dropped; its
+    /// Ends the whole call, waits included, `timeout` its start. An attempt that is under way at that moment is dropped; its
     /// outcome is then unknown and the error says so.
     #[must_use]
-    pub fn deadline(mut self, after: Duration) -> Self {
-        self.deadline = Some(after);
+    pub fn deadline(mut self, timeout: Duration) -> Self {
+        self.deadline = Some(timeout);
         self
     }
 
     /// Runs `attempt` until it succeeds, fails for good, or the policy or the deadline ends it. Repeats only errors that
-    /// say that nothing was done; use [`run_repeatable`](Self::run_repeatable) for work that may be done twice.
+    /// say that nothing was done; use [`run_idempotent`](Self::run_idempotent) for work that may be done twice.
     ///
     /// Operations inside `attempt` should come from a client without a policy of its own, or the attempts multiply.
     ///
@@ -100,7 +100,7 @@ impl Retry {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        self.run_as(Repeat::IfNotDone, attempt).await
+        self.run_with(RetryWhen::IfNotDone, attempt).await
     }
 
     /// As [`run`](Self::run) for work that may be done twice: an unknown outcome is repeated as well.
@@ -112,33 +112,35 @@ impl Retry {
     /// # Cancellation
     ///
     /// As the attempt that is under way.
-    pub async fn run_repeatable<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
+    pub async fn run_idempotent<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        self.run_as(Repeat::Always, attempt).await
+        self.run_with(RetryWhen::Always, attempt).await
     }
 
-    async fn run_as<T, Fut>(
+    async fn run_with<T, Fut>(
         &self,
-        repeat: Repeat,
+        retry_when: RetryWhen,
         mut attempt: impl FnMut() -> Fut,
     ) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let mut budget = Budget::here(Retries::Policy(self.clone()));
-        let mut unsure = false;
+        let mut budget = RetryBudget::on_current_runtime(RetryMode::Policy(self.clone()));
+        let mut maybe_applied = false;
         loop {
-            let error = match budget.limit(attempt()).await {
+            let error = match budget.run_until_deadline(attempt()).await {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(error)) => error,
-                Err(Late) => return Err(Error::deadline_exceeded(OpCode::ERROR, None)),
+                Err(DeadlineExceeded) => return Err(Error::deadline_exceeded(OpCode::ERROR, None)),
             };
-            unsure |= error.outcome() != Outcome::NotDone;
-            match budget.next(error, repeat).await {
-                Verdict::Again => {}
-                Verdict::GiveUp(error) => return Err(error.after(unsure)),
+            maybe_applied |= error.outcome() != Outcome::NotDone;
+            match budget.backoff(error, retry_when).await {
+                RetryDecision::Retry => {}
+                RetryDecision::GiveUp(error) => {
+                    return Err(error.with_earlier_attempts(maybe_applied));
+                }
             }
         }
     }
@@ -151,9 +153,9 @@ impl<P: RetryPolicy + 'static> From<P> for Retry {
 }
 
 /// A wait on another runtime, which ends with this value.
-struct Timer(JoinHandle<()>);
+struct AbortOnDrop(JoinHandle<()>);
 
-impl Drop for Timer {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -161,20 +163,20 @@ impl Drop for Timer {
 
 /// The deadline came first.
 #[derive(Debug)]
-struct Late;
+struct DeadlineExceeded;
 
 /// What the loop decided about an error.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum RetryDecision {
     /// The wait is over: try again.
-    Again,
+    Retry,
     /// This is what the caller gets.
     GiveUp(Error),
 }
 
 /// What a client does about errors that may pass.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Retries {
+pub(crate) enum RetryMode {
     /// What is safe for everybody: see the [module page](super).
     #[default]
     Standard,
@@ -184,45 +186,47 @@ pub(crate) enum Retries {
     Policy(Retry),
 }
 
-impl Retries {
+impl RetryMode {
     /// The longest wait of the standard policy, and how often it repeats: some five seconds altogether. Only a connection
     /// that is lost again each time uses them up; the wait for a connection is not among them.
     const STANDARD_BASE: Duration = Duration::from_millis(10);
     const STANDARD_CAP: Duration = Duration::from_secs(1);
-    const STANDARD_RETRIES: u32 = 10;
+    const STANDARD_MAX_RETRIES: u32 = 10;
 
     fn standard_delay(attempt: u32) -> Option<Duration> {
         BoundedExponentialBackoff::new(
             Self::STANDARD_BASE,
             Self::STANDARD_CAP,
-            Self::STANDARD_RETRIES,
+            Self::STANDARD_MAX_RETRIES,
         )
         .delay(attempt, Duration::ZERO)
     }
 
     /// Notes the beginning of a call, where the policy or a deadline asks for it.
-    pub(crate) fn begin(&self) -> Option<Instant> {
+    pub(crate) fn start_time(&self) -> Option<Instant> {
         matches!(self, Self::Policy(_)).then(Instant::now)
     }
 
     /// The end of a call that began then, whatever is under way.
-    pub(crate) fn deadline(&self, begun: Option<Instant>) -> Option<Instant> {
+    pub(crate) fn deadline(&self, started_at: Option<Instant>) -> Option<Instant> {
         let Self::Policy(retry) = self else {
             return None;
         };
         // A deadline beyond what the clock can express is none.
-        begun?.checked_add(retry.deadline?)
+        started_at?.checked_add(retry.deadline?)
     }
 
     /// Whether the standard policy repeats after this error.
     ///
     /// A change that is known not to have happened because its connection or session was lost stood behind another one that
     /// was lost with it: repeated, it might happen without that one (fs C18). Whoever found no server has waited long enough.
-    fn standard_allows(repeat: Repeat, error: &Error) -> bool {
-        repeat.allows(error)
+    fn standard_allows(retry_when: RetryWhen, error: &Error) -> bool {
+        retry_when.allows(error)
             && match error.kind() {
                 ErrorKind::Unreachable(_) => false,
-                ErrorKind::ConnectionLost | ErrorKind::SessionExpired => repeat == Repeat::Always,
+                ErrorKind::ConnectionLost | ErrorKind::SessionExpired => {
+                    retry_when == RetryWhen::Always
+                }
                 _ => true,
             }
     }
@@ -230,35 +234,35 @@ impl Retries {
 
 /// Attempts and time left of one call. An operation of several requests passes one budget through all of them.
 #[derive(Debug)]
-pub(crate) struct Budget {
-    retries: Retries,
-    /// As [`Retries::begin`] noted it.
-    begun: Option<Instant>,
+pub(crate) struct RetryBudget {
+    retries: RetryMode,
+    /// As [`RetryMode::start_time`] noted it.
+    started_at: Option<Instant>,
     attempt: u32,
     /// Where waits are timed, because a call may be awaited where there is no clock; and what tells that this runtime stands still.
-    runtime: Option<(Handle, Arc<Trust>)>,
+    runtime: Option<(Handle, Arc<Liveness>)>,
 }
 
-impl Budget {
-    /// For a call whose beginning was [noted](Retries::begin).
+impl RetryBudget {
+    /// For a call whose beginning was [noted](RetryMode::start_time).
     pub(crate) fn new(
-        retries: &Retries,
-        begun: Option<Instant>,
+        retries: &RetryMode,
+        started_at: Option<Instant>,
         runtime: &Handle,
-        trust: &Arc<Trust>,
+        liveness: &Arc<Liveness>,
     ) -> Self {
         Self {
             retries: retries.clone(),
-            begun,
+            started_at,
             attempt: 0,
-            runtime: Some((runtime.clone(), Arc::clone(trust))),
+            runtime: Some((runtime.clone(), Arc::clone(liveness))),
         }
     }
 
     /// The same for a call that waits on the runtime on which it is awaited.
-    fn here(retries: Retries) -> Self {
+    fn on_current_runtime(retries: RetryMode) -> Self {
         Self {
-            begun: retries.begin(),
+            started_at: retries.start_time(),
             retries,
             attempt: 0,
             runtime: None,
@@ -267,61 +271,66 @@ impl Budget {
 
     /// The end of the call, whatever is under way then.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.retries.deadline(self.begun)
+        self.retries.deadline(self.started_at)
     }
 
     /// Runs one attempt, at most until the deadline.
-    async fn limit<T>(&self, request: impl Future<Output = T>) -> Result<T, Late> {
+    async fn run_until_deadline<T>(
+        &self,
+        request: impl Future<Output = T>,
+    ) -> Result<T, DeadlineExceeded> {
         match self.deadline() {
             None => Ok(request.await),
-            Some(at) => tokio::time::timeout_at(at, request).await.map_err(|_| Late),
+            Some(at) => tokio::time::timeout_at(at, request)
+                .await
+                .map_err(|_| DeadlineExceeded),
         }
     }
 
     /// Waits as the policy says and spends one retry, or hands `error` back.
-    pub(crate) async fn next(&mut self, error: Error, repeat: Repeat) -> Verdict {
+    pub(crate) async fn backoff(&mut self, error: Error, retry_when: RetryWhen) -> RetryDecision {
         let delay = match &self.retries {
-            Retries::Standard if Retries::standard_allows(repeat, &error) => {
-                Retries::standard_delay(self.attempt)
+            RetryMode::Standard if RetryMode::standard_allows(retry_when, &error) => {
+                RetryMode::standard_delay(self.attempt)
             }
-            Retries::Policy(retry) if repeat.allows(&error) => {
-                let elapsed = self.begun.map_or(Duration::ZERO, |at| at.elapsed());
+            RetryMode::Policy(retry) if retry_when.allows(&error) => {
+                let elapsed = self.started_at.map_or(Duration::ZERO, |at| at.elapsed());
                 retry.policy.delay(self.attempt, elapsed)
             }
             _ => None,
         };
         let Some(delay) = delay else {
-            return Verdict::GiveUp(error);
+            return RetryDecision::GiveUp(error);
         };
         let wake = Instant::now().checked_add(delay);
         let (Some(wake), true) = (
             wake,
             self.deadline()
-                .is_none_or(|end| wake.is_some_and(|wake| wake < end)),
+                .is_none_or(|deadline| wake.is_some_and(|wake| wake < deadline)),
         ) else {
             // The next attempt could not start before the deadline: tell the caller now.
-            return Verdict::GiveUp(error);
+            return RetryDecision::GiveUp(error);
         };
         tracing::debug!(attempt = self.attempt, ?delay, %error, "will retry");
         match &self.runtime {
             None => tokio::time::sleep_until(wake).await,
-            Some((runtime, trust)) => {
-                let stands_still = trust.stands_still().notified();
+            Some((runtime, liveness)) => {
+                let stalled = liveness.stalled().notified();
                 let mut timer =
-                    Timer(runtime.spawn(async move { tokio::time::sleep_until(wake).await }));
+                    AbortOnDrop(runtime.spawn(async move { tokio::time::sleep_until(wake).await }));
                 let woken = tokio::select! {
                     biased;
                     slept = &mut timer.0 => slept.is_ok(),
-                    () = stands_still => false,
+                    () = stalled => false,
                 };
                 if !woken {
                     // The client's runtime has ended, and the client with it; or nobody drives it, and no attempt would be sent.
-                    return Verdict::GiveUp(error);
+                    return RetryDecision::GiveUp(error);
                 }
             }
         }
         self.attempt = self.attempt.saturating_add(1);
-        Verdict::Again
+        RetryDecision::Retry
     }
 }
 
@@ -340,19 +349,19 @@ mod tests {
         Error::connection_lost(OpCode::SET_DATA, Some("/a".to_owned()), outcome)
     }
 
-    fn refused() -> Error {
+    fn no_auth() -> Error {
         Error::server(OpCode::SET_DATA, Some("/a".to_owned()), ErrorCode::NO_AUTH)
     }
 
     /// Runs attempts that fail as `error` says; returns how many there were, and the time they took.
-    async fn failing(
+    async fn run_failing(
         retry: &Retry,
-        repeat: Repeat,
+        retry_when: RetryWhen,
         error: impl Fn() -> Error,
     ) -> (u32, Duration, Error) {
         let attempts = Cell::new(0);
         let start = Instant::now();
-        let failed = retry.run_as(repeat, || {
+        let failed = retry.run_with(retry_when, || {
             attempts.set(attempts.get() + 1);
             std::future::ready(Err::<(), _>(error()))
         });
@@ -361,24 +370,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_not_done_is_repeated_as_the_policy_says() {
+    async fn not_done_error_is_retried_per_policy() {
         let retry = Retry::new(RetryNTimes::new(3, SECOND));
-        let (attempts, took, _) =
-            failing(&retry, Repeat::IfNotDone, || lost(Outcome::NotDone)).await;
-        assert_eq!((attempts, took), (4, SECOND * 3));
+        let (attempts, elapsed, _) =
+            run_failing(&retry, RetryWhen::IfNotDone, || lost(Outcome::NotDone)).await;
+        assert_eq!((attempts, elapsed), (4, SECOND * 3));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_unknown_outcome_is_repeated_only_where_that_is_harmless() {
+    async fn unknown_outcome_is_retried_only_when_idempotent() {
         let retry = Retry::new(RetryNTimes::new(3, SECOND));
         assert_eq!(
-            failing(&retry, Repeat::IfNotDone, || lost(Outcome::Unknown))
+            run_failing(&retry, RetryWhen::IfNotDone, || lost(Outcome::Unknown))
                 .await
                 .0,
             1
         );
         assert_eq!(
-            failing(&retry, Repeat::Always, || lost(Outcome::Unknown))
+            run_failing(&retry, RetryWhen::Always, || lost(Outcome::Unknown))
                 .await
                 .0,
             4
@@ -386,10 +395,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_error_speaks_of_all_attempts() {
+    async fn outcome_stays_unknown_when_retry_fails() {
         let retry = Retry::new(RetryNTimes::new(3, SECOND));
         let mut outcomes = [Outcome::Unknown, Outcome::NotDone].into_iter().cycle();
-        let failed = retry.run_repeatable(|| {
+        let failed = retry.run_idempotent(|| {
             let outcome = outcomes.next().unwrap();
             std::future::ready(Err::<(), _>(lost(outcome)))
         });
@@ -397,21 +406,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_is_never_asked_for_again() {
+    async fn non_transient_error_is_not_retried() {
         let retry = Retry::new(RetryForever::new(SECOND));
-        let (attempts, took, error) = failing(&retry, Repeat::Always, refused).await;
+        let (attempts, elapsed, error) = run_failing(&retry, RetryWhen::Always, no_auth).await;
         assert_eq!(
-            (attempts, took, error.code()),
+            (attempts, elapsed, error.code()),
             (1, Duration::ZERO, Some(ErrorCode::NO_AUTH))
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_wait_begins_that_would_end_after_the_deadline() {
+    async fn gives_up_when_backoff_would_pass_deadline() {
         let retry = Retry::new(RetryForever::new(SECOND * 2)).deadline(SECOND * 5);
-        let (attempts, took, error) =
-            failing(&retry, Repeat::Always, || lost(Outcome::NotDone)).await;
-        assert_eq!((attempts, took), (3, SECOND * 4));
+        let (attempts, elapsed, error) =
+            run_failing(&retry, RetryWhen::Always, || lost(Outcome::NotDone)).await;
+        assert_eq!((attempts, elapsed), (3, SECOND * 4));
         assert!(
             error.is_transient(),
             "the caller gets the last attempt's error: {error}"
@@ -419,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_deadline_cuts_an_attempt_off_and_says_that_it_may_have_worked() {
+    async fn deadline_cancels_attempt_with_unknown_outcome() {
         let retry = Retry::new(RetryForever::new(SECOND)).deadline(SECOND * 5);
         let start = Instant::now();
         let error = retry
@@ -433,12 +442,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn success_ends_the_loop() {
+    async fn success_stops_retries() {
         let retry = Retry::new(RetryForever::new(SECOND));
-        let left = Cell::new(2);
+        let remaining = Cell::new(2);
         let value = retry.run(|| {
-            left.set(left.get() - 1);
-            std::future::ready(if left.get() == 0 {
+            remaining.set(remaining.get() - 1);
+            std::future::ready(if remaining.get() == 0 {
                 Ok(7)
             } else {
                 Err(lost(Outcome::NotDone))

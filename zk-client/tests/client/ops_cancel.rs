@@ -1,21 +1,21 @@
 //! What the sections *Cancellation* promise, with futures dropped at every await point.
 
 use crate::support::{connect, retrying};
-use testkit::cancel::{dropped, every_way};
-use testkit::fake::{Fake, Fault};
+use testkit::cancel::{drop_at, drop_points};
+use testkit::fake::{FakeServer, Fault};
 use zk_client::{Client, CreateMode, OpCode};
 
 /// More than any operation below needs; each loop checks that its longest run got to the end.
 const POLLS: usize = 24;
 
 /// The session still matches replies with requests (fs C11).
-async fn still_in_step(client: &Client, fake: &Fake) {
+async fn still_in_step(client: &Client, fake: &FakeServer) {
     let expected = fake.tree(|tree| tree.nodes["/known"].data.clone());
     assert_eq!(client.get_data("/known").await.unwrap().data, expected);
 }
 
-async fn start() -> (Fake, Client) {
-    let fake = Fake::start().await;
+async fn start() -> (FakeServer, Client) {
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/known", "known").await.unwrap();
     (fake, client)
@@ -25,42 +25,42 @@ async fn start() -> (Fake, Client) {
 async fn fs_c11_reads_are_safe() {
     let (fake, client) = start().await;
     let mut finished = 0;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         finished += usize::from(
-            dropped(client.get_data("/known").send(), when)
+            drop_at(client.get_data("/known").send(), when)
                 .await
                 .is_some(),
         );
         finished += usize::from(
-            dropped(client.get_children("/").send(), when)
+            drop_at(client.get_children("/").send(), when)
                 .await
                 .is_some(),
         );
-        finished += usize::from(dropped(client.exists("/nope").send(), when).await.is_some());
-        finished += usize::from(dropped(client.sync("/"), when).await.is_some());
+        finished += usize::from(drop_at(client.exists("/nope").send(), when).await.is_some());
+        finished += usize::from(drop_at(client.sync("/"), when).await.is_some());
         still_in_step(&client, &fake).await;
     }
     assert!(finished > 0);
-    assert_eq!(fake.names("/"), ["known"]);
+    assert_eq!(fake.children("/"), ["known"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_r6_a_protected_create_leaves_nothing_behind() {
     let (fake, client) = start().await;
     let mut finished = 0;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         let create = client
             .create("/locks/lock-", "")
             .mode(CreateMode::EphemeralSequential)
             .with_container_parents()
             .protected()
             .send();
-        if let Some(created) = dropped(create, when).await {
+        if let Some(created) = drop_at(create, when).await {
             finished += 1;
             client.delete(&created.unwrap().path).await.unwrap();
         }
         still_in_step(&client, &fake).await;
-        fake.until("no node is left", |fake| fake.names("/locks").is_empty())
+        fake.wait_until("no node is left", |fake| fake.children("/locks").is_empty())
             .await;
     }
     assert!(finished > 0);
@@ -68,18 +68,18 @@ async fn fs_r6_a_protected_create_leaves_nothing_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_r6_nor_does_one_whose_reply_was_lost() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/known", "known").await.unwrap();
     let mut finished = 0;
-    for when in every_way(POLLS) {
-        fake.fault(OpCode::CREATE2, Fault::CutAfter);
+    for when in drop_points(POLLS) {
+        fake.inject_fault(OpCode::CREATE2, Fault::DisconnectAfter);
         let create = client
             .create("/lock-", "")
             .mode(CreateMode::EphemeralSequential)
             .protected()
             .send();
-        if let Some(created) = dropped(create, when).await {
+        if let Some(created) = drop_at(create, when).await {
             finished += 1;
             client
                 .delete(&created.unwrap().path)
@@ -88,9 +88,9 @@ async fn fs_r6_nor_does_one_whose_reply_was_lost() {
                 .unwrap();
         }
         still_in_step(&client, &fake).await;
-        fake.until("no node is left", |fake| fake.names("/") == ["known"])
+        fake.wait_until("no node is left", |fake| fake.children("/") == ["known"])
             .await;
-        fake.forget_faults();
+        fake.clear_faults();
     }
     assert!(finished > 0);
 }
@@ -98,15 +98,15 @@ async fn fs_r6_nor_does_one_whose_reply_was_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_is_finished_by_the_worker() {
     let (fake, client) = start().await;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         client.create("/gone", "").await.unwrap();
         let polled = !matches!(
             when,
-            testkit::cancel::Drop::After(0) | testkit::cancel::Drop::Woken(0)
+            testkit::cancel::DropPoint::AfterPoll(0) | testkit::cancel::DropPoint::OnWake(0)
         );
-        let _ = dropped(client.delete("/gone").guaranteed().send(), when).await;
+        let _ = drop_at(client.delete("/gone").guaranteed().send(), when).await;
         if polled {
-            fake.until("the node is gone", |fake| fake.names("/") == ["known"])
+            fake.wait_until("the node is gone", |fake| fake.children("/") == ["known"])
                 .await;
         } else {
             // Never polled, never begun.
@@ -119,16 +119,16 @@ async fn a_guaranteed_delete_is_finished_by_the_worker() {
 #[tokio::test(start_paused = true)]
 async fn writes_happen_whole_or_not_at_all() {
     let (fake, client) = start().await;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         let mut multi = client.multi();
         multi.create("/m", "");
         multi.create("/m/n", "");
-        let _ = dropped(multi.commit(), when).await;
-        let _ = dropped(client.set_data("/m", format!("{when:?}")).send(), when).await;
+        let _ = drop_at(multi.commit(), when).await;
+        let _ = drop_at(client.set_data("/m", format!("{when:?}")).send(), when).await;
         still_in_step(&client, &fake).await;
-        let there = fake.names("/");
+        let there = fake.children("/");
         assert!(
-            there == ["known"] || fake.names("/m") == ["n"],
+            there == ["known"] || fake.children("/m") == ["n"],
             "half a transaction after {when:?}: {there:?}"
         );
         client.delete("/m").with_children().quietly().await.unwrap();
@@ -138,13 +138,13 @@ async fn writes_happen_whole_or_not_at_all() {
 #[tokio::test(start_paused = true)]
 async fn a_recursive_delete_can_be_taken_up_again() {
     let (fake, client) = start().await;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         for path in ["/t", "/t/a", "/t/a/1", "/t/b"] {
             client.create(path, "").await.unwrap();
         }
-        let _ = dropped(client.delete("/t").with_children().send(), when).await;
+        let _ = drop_at(client.delete("/t").with_children().send(), when).await;
         client.delete("/t").with_children().quietly().await.unwrap();
-        assert_eq!(fake.names("/"), ["known"]);
+        assert_eq!(fake.children("/"), ["known"]);
         still_in_step(&client, &fake).await;
     }
 }
@@ -152,20 +152,20 @@ async fn a_recursive_delete_can_be_taken_up_again() {
 #[tokio::test(start_paused = true)]
 async fn a_guaranteed_recursive_delete_is_finished_by_the_worker() {
     let (fake, client) = start().await;
-    for when in every_way(POLLS) {
+    for when in drop_points(POLLS) {
         for path in ["/t", "/t/a", "/t/a/1", "/t/b"] {
             client.create(path, "").await.unwrap();
         }
         let delete = client.delete("/t").with_children();
-        let _ = dropped(delete.guaranteed().send(), when).await;
+        let _ = drop_at(delete.guaranteed().send(), when).await;
         if matches!(
             when,
-            testkit::cancel::Drop::After(0) | testkit::cancel::Drop::Woken(0)
+            testkit::cancel::DropPoint::AfterPoll(0) | testkit::cancel::DropPoint::OnWake(0)
         ) {
             // Never polled, never begun.
             client.delete("/t").with_children().await.unwrap();
         }
-        fake.until("the nodes are gone", |fake| fake.names("/") == ["known"])
+        fake.wait_until("the nodes are gone", |fake| fake.children("/") == ["known"])
             .await;
         still_in_step(&client, &fake).await;
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::{connect, retrying};
-use testkit::fake::{Fake, Fault};
+use testkit::fake::{FakeServer, Fault};
 use uuid::Uuid;
 use zk_client::retry::RetryNTimes;
 use zk_client::{Acl, CreateMode, ErrorCode, ErrorKind, OpCode, Outcome, SessionId, protected};
@@ -13,7 +13,7 @@ const CREATE: OpCode = OpCode::CREATE2;
 #[tokio::test(start_paused = true)]
 async fn each_kind_arrives_as_it_was_asked_for() {
     use CreateMode::*;
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     for (mode, name) in [
         (Persistent, "/a"),
@@ -45,7 +45,7 @@ async fn each_kind_arrives_as_it_was_asked_for() {
 
 #[tokio::test(start_paused = true)]
 async fn what_makes_no_request_is_refused_before_it_is_sent() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let second = Duration::from_secs(1);
     let errors = [
@@ -73,7 +73,7 @@ async fn what_makes_no_request_is_refused_before_it_is_sent() {
         );
         assert!(error.to_string().contains("create"), "{error}");
     }
-    assert_eq!(fake.log(), []);
+    assert_eq!(fake.requests(), []);
     // A sequential node may be all suffix.
     let created = client
         .create("/", "")
@@ -85,7 +85,7 @@ async fn what_makes_no_request_is_refused_before_it_is_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let error = client.create("/a/b/c", "").await.unwrap_err();
     assert_eq!(
@@ -119,14 +119,14 @@ async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     // The sweeper takes the container away between its creation and that of the child, three times.
-    fake.fault(CREATE, Fault::First(Box::new(|_| {})));
+    fake.inject_fault(CREATE, Fault::MutateBefore(Box::new(|_| {})));
     for _ in 0..3 {
-        fake.fault(
+        fake.inject_fault(
             CREATE,
-            Fault::First(Box::new(|tree| {
+            Fault::MutateBefore(Box::new(|tree| {
                 let _ = tree.delete("/p", -1);
             })),
         );
@@ -136,12 +136,12 @@ async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
         .with_container_parents()
         .await
         .unwrap();
-    assert_eq!(fake.names("/p"), ["x"]);
+    assert_eq!(fake.children("/p"), ["x"]);
 
     for _ in 0..100 {
-        fake.fault(
+        fake.inject_fault(
             CREATE,
-            Fault::First(Box::new(|tree| {
+            Fault::MutateBefore(Box::new(|tree| {
                 let _ = tree.delete("/q", -1);
             })),
         );
@@ -156,7 +156,7 @@ async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
 
 #[tokio::test(start_paused = true)]
 async fn a_protected_name_follows_curators_contract() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let id = Uuid::parse_str("870f69b4-5e3c-4dcb-94b0-278556d7761f").unwrap();
     let mode = CreateMode::EphemeralSequential;
@@ -175,9 +175,9 @@ async fn a_protected_name_follows_curators_contract() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
-    fake.fault(CREATE, Fault::CutAfter);
+    fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let mode = CreateMode::EphemeralSequential;
     let created = client
         .create("/lock-", "me")
@@ -185,7 +185,7 @@ async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
         .protected()
         .await
         .unwrap();
-    let names = fake.names("/");
+    let names = fake.children("/");
     assert_eq!(names, [created.path.name().unwrap()]);
     // One prefix, put there once (CURATOR-190).
     assert_eq!(protected::normalize(&names[0]), "lock-0000000000");
@@ -193,29 +193,32 @@ async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
         created.stat,
         fake.tree(|tree| tree.stat(created.path.as_str()).unwrap())
     );
-    assert_eq!(fake.count(CREATE), 1, "found, not made again");
+    assert_eq!(fake.request_count(CREATE), 1, "found, not made again");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_create_that_never_arrived_is_made_after_the_search() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
-    fake.fault(CREATE, Fault::CutBefore);
-    fake.fault(CREATE, Fault::CutBefore);
+    fake.inject_fault(CREATE, Fault::DisconnectBefore);
+    fake.inject_fault(CREATE, Fault::DisconnectBefore);
     client
         .create("/lock-", "")
         .mode(CreateMode::EphemeralSequential)
         .protected()
         .await
         .unwrap();
-    assert_eq!((fake.names("/").len(), fake.count(CREATE)), (1, 3));
+    assert_eq!(
+        (fake.children("/").len(), fake.request_count(CREATE)),
+        (1, 3)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
-    fake.fault(CREATE, Fault::CutAfter);
+    fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let error = client
         .create("/lock-", "")
         .mode(CreateMode::EphemeralSequential)
@@ -226,7 +229,7 @@ async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
         (Outcome::Unknown, true)
     );
     assert_eq!(
-        (fake.names("/").len(), fake.count(CREATE)),
+        (fake.children("/").len(), fake.request_count(CREATE)),
         (1, 1),
         "nothing was asked twice"
     );
@@ -234,9 +237,9 @@ async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
-    fake.fault(CREATE, Fault::ExpireAfter);
+    fake.inject_fault(CREATE, Fault::ExpireAfter);
     let id = Uuid::parse_str("870f69b4-5e3c-8dcb-94b0-278556d7761f").unwrap();
     let created = client
         .create("/lock-", "")
@@ -250,17 +253,17 @@ async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
     assert!(new != id && new.get_version_num() == 8, "{name}");
     assert_eq!(created.stat.ephemeral_owner, client.session_id());
     // The old session's node is helped away, whenever the server gets to it.
-    fake.until("only the new node is left", |fake| {
-        fake.names("/") == [created.path.name().unwrap()]
+    fake.wait_until("only the new node is left", |fake| {
+        fake.children("/") == [created.path.name().unwrap()]
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn giving_up_leaves_the_node_to_the_worker() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    fake.fault(CREATE, Fault::CutAfter);
+    fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let error = client
         .without_retries()
         .create("/lock-", "")
@@ -269,23 +272,26 @@ async fn giving_up_leaves_the_node_to_the_worker() {
         .await
         .unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    fake.until("the orphan is gone", |fake| fake.names("/").is_empty())
+    fake.wait_until("the orphan is gone", |fake| fake.children("/").is_empty())
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idempotent_create_recognises_its_own_node_only() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
-    fake.fault(CREATE, Fault::CutAfter);
+    fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let created = client.create("/a", "mine").idempotent().await.unwrap();
-    assert_eq!((created.path.as_str(), fake.count(CREATE)), ("/a", 2));
+    assert_eq!(
+        (created.path.as_str(), fake.request_count(CREATE)),
+        ("/a", 2)
+    );
 
     // Somebody else's node, made while we were away.
-    fake.fault(CREATE, Fault::CutBefore);
-    fake.fault(
+    fake.inject_fault(CREATE, Fault::DisconnectBefore);
+    fake.inject_fault(
         CREATE,
-        Fault::First(Box::new(|tree| {
+        Fault::MutateBefore(Box::new(|tree| {
             drop(tree.create("/b", "theirs", CreateMode::Persistent, 0))
         })),
     );
@@ -299,12 +305,12 @@ async fn an_idempotent_create_recognises_its_own_node_only() {
 
 #[tokio::test(start_paused = true)]
 async fn retries_are_counted_per_call() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake)
         .await
         .with_retry(RetryNTimes::new(2, Duration::from_millis(1)));
     for _ in 0..4 {
-        fake.fault(CREATE, Fault::CutBefore);
+        fake.inject_fault(CREATE, Fault::DisconnectBefore);
     }
     let error = client
         .create("/a", "")
@@ -313,12 +319,12 @@ async fn retries_are_counted_per_call() {
         .await
         .unwrap_err();
     assert!(error.is_transient());
-    assert_eq!(fake.count(CREATE), 3);
+    assert_eq!(fake.request_count(CREATE), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (readable, mine) = (vec![Acl::read_unsafe()], vec![Acl::creator_all()]);
     let view = client.with_acl(readable.clone());
@@ -337,15 +343,15 @@ async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
 
 #[tokio::test(start_paused = true)]
 async fn a_view_of_one_session_does_nothing_in_the_next() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     let session = client.session_id();
     let view = client.with_session(session);
     view.create("/a", "").await.unwrap();
     // One that waits for a connection while the session ends.
-    fake.accept(false);
-    fake.cut();
-    fake.until("a lost connection", |_| client.trusted_for().is_zero())
+    fake.set_accepting(false);
+    fake.disconnect_all();
+    fake.wait_until("a lost connection", |_| client.healthy_for().is_zero())
         .await;
     let waiting = tokio::spawn({
         let view = view.clone();
@@ -353,25 +359,25 @@ async fn a_view_of_one_session_does_nothing_in_the_next() {
     });
     tokio::task::yield_now().await;
     fake.expire_all();
-    fake.accept(true);
+    fake.set_accepting(true);
     let late = waiting.await.unwrap();
     assert!(matches!(late.kind(), ErrorKind::SessionExpired), "{late}");
-    fake.until("a new session", |_| client.session_id() != session)
+    fake.wait_until("a new session", |_| client.session_id() != session)
         .await;
-    let before = fake.log().len();
+    let before = fake.requests().len();
     let error = view.create("/b", "").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     assert_eq!(
         (error.outcome(), error.is_transient()),
         (Outcome::NotDone, false)
     );
-    assert_eq!(fake.log().len(), before, "something was sent");
+    assert_eq!(fake.requests().len(), before, "something was sent");
     client.create("/b", "").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_there_gets_the_data_if_its_creator_wants_that() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let first = client.create("/a", "1").or_set_data().await.unwrap();
     let second = client.create("/a", "2").or_set_data().await.unwrap();

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::support::through;
 use crate::support::{connect, retrying};
-use testkit::fake::{Fake, Fault};
-use testkit::wait::soon;
+use testkit::fake::{FakeServer, Fault};
+use testkit::wait::with_timeout;
 use zk_client::{Acl, CreateMode, ErrorCode, OpCode, Outcome, Stat, WatcherType, zpath};
 
 #[tokio::test(start_paused = true)]
 async fn what_is_written_is_read() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "one").await.unwrap();
     client
@@ -46,7 +46,7 @@ async fn what_is_written_is_read() {
 
 #[tokio::test(start_paused = true)]
 async fn errors_carry_operation_path_and_code() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     for (error, op, path, code) in [
@@ -93,55 +93,58 @@ async fn errors_carry_operation_path_and_code() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_are_repeated_and_writes_of_unknown_outcome_are_not() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "0").await.unwrap();
-    for fault in [Fault::CutBefore, Fault::CutAfter] {
-        fake.fault(OpCode::GET_DATA, fault);
+    for fault in [Fault::DisconnectBefore, Fault::DisconnectAfter] {
+        fake.inject_fault(OpCode::GET_DATA, fault);
     }
     assert_eq!(&client.get_data("/a").await.unwrap().data[..], b"0");
-    assert_eq!(fake.count(OpCode::GET_DATA), 3);
+    assert_eq!(fake.request_count(OpCode::GET_DATA), 3);
 
     for version in [-1, 0] {
-        let before = fake.count(OpCode::SET_DATA);
-        fake.fault(OpCode::SET_DATA, Fault::CutBefore);
+        let before = fake.request_count(OpCode::SET_DATA);
+        fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectBefore);
         let error = client
             .set_data("/a", "1")
             .version(version)
             .await
             .unwrap_err();
         assert_eq!(
-            (error.outcome(), fake.count(OpCode::SET_DATA) - before),
+            (
+                error.outcome(),
+                fake.request_count(OpCode::SET_DATA) - before
+            ),
             (Outcome::Unknown, 1)
         );
     }
-    fake.fault(OpCode::DELETE, Fault::CutBefore);
+    fake.inject_fault(OpCode::DELETE, Fault::DisconnectBefore);
     assert_eq!(
         client.delete("/a").await.unwrap_err().outcome(),
         Outcome::Unknown
     );
-    assert_eq!(fake.count(OpCode::DELETE), 1);
+    assert_eq!(fake.request_count(OpCode::DELETE), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_r18_an_idempotent_write_is_applied_once() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "0").await.unwrap();
-    fake.fault(OpCode::SET_DATA, Fault::CutAfter);
+    fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
     let stat = client
         .set_data("/a", "mine")
         .version(0)
         .idempotent()
         .await
         .unwrap();
-    assert_eq!((stat.version, fake.count(OpCode::SET_DATA)), (1, 2));
+    assert_eq!((stat.version, fake.request_count(OpCode::SET_DATA)), (1, 2));
 
     // Applied, then overwritten by another before the repeat: nobody can tell, and the error says so.
-    fake.fault(OpCode::SET_DATA, Fault::CutAfter);
-    fake.fault(
+    fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
+    fake.inject_fault(
         OpCode::SET_DATA,
-        Fault::First(Box::new(|tree| {
+        Fault::MutateBefore(Box::new(|tree| {
             let _ = tree.set("/a", "theirs", -1);
         })),
     );
@@ -172,24 +175,24 @@ async fn fs_r18_an_idempotent_write_is_applied_once() {
 /// The last attempt was refused, or never sent; the first one worked.
 #[tokio::test(start_paused = true)]
 async fn fs_r18_an_error_speaks_of_all_attempts() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     client.create("/b", "").await.unwrap();
-    fake.fault(OpCode::SET_DATA, Fault::CutAfter);
+    fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
     let gone = |tree: &mut testkit::fake::Tree| tree.delete("/a", -1).unwrap();
-    fake.fault(OpCode::SET_DATA, Fault::First(Box::new(gone)));
+    fake.inject_fault(OpCode::SET_DATA, Fault::MutateBefore(Box::new(gone)));
     let error = client.set_data("/a", "1").idempotent().await.unwrap_err();
     assert_eq!(
         (error.code(), error.outcome()),
         (Some(ErrorCode::NO_NODE), Outcome::Unknown)
     );
 
-    fake.fault(OpCode::DELETE, Fault::CutBefore);
+    fake.inject_fault(OpCode::DELETE, Fault::DisconnectBefore);
     let taken = |tree: &mut testkit::fake::Tree| {
         tree.set("/b", "theirs", 0).unwrap();
     };
-    fake.fault(OpCode::DELETE, Fault::First(Box::new(taken)));
+    fake.inject_fault(OpCode::DELETE, Fault::MutateBefore(Box::new(taken)));
     let error = client
         .delete("/b")
         .version(0)
@@ -203,21 +206,21 @@ async fn fs_r18_an_error_speaks_of_all_attempts() {
 
     // What is below is gone, and the node itself is refused.
     client.create("/b/below", "").await.unwrap();
-    fake.refuse(Some((OpCode::DELETE, ErrorCode::NO_AUTH)));
+    fake.set_rejected(Some((OpCode::DELETE, ErrorCode::NO_AUTH)));
     let error = client.delete("/b").with_children().await.unwrap_err();
     assert_eq!(
-        (error.code(), error.outcome(), fake.names("/b").len()),
+        (error.code(), error.outcome(), fake.children("/b").len()),
         (Some(ErrorCode::NO_AUTH), Outcome::Unknown, 0)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
-    for fault in [Fault::CutBefore, Fault::CutBefore] {
-        fake.fault(OpCode::DELETE, fault);
+    for fault in [Fault::DisconnectBefore, Fault::DisconnectBefore] {
+        fake.inject_fault(OpCode::DELETE, fault);
     }
     let error = client.delete("/a").guaranteed().await.unwrap_err();
     assert_eq!(
@@ -225,15 +228,17 @@ async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
         Outcome::Unknown,
         "the caller is told all the same"
     );
-    fake.until("the worker deletes it", |fake| fake.names("/").is_empty())
-        .await;
-    assert_eq!(fake.count(OpCode::DELETE), 3);
+    fake.wait_until("the worker deletes it", |fake| {
+        fake.children("/").is_empty()
+    })
+    .await;
+    assert_eq!(fake.request_count(OpCode::DELETE), 3);
 }
 
 /// The worker goes on with the whole subtree, and with the rules of the view that was asked.
 #[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_with_children_outlives_its_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let fill = || {
         fake.tree(|tree| {
@@ -246,35 +251,35 @@ async fn a_guaranteed_delete_with_children_outlives_its_connection() {
     for op in [OpCode::GET_CHILDREN2, OpCode::MULTI, OpCode::DELETE] {
         fill();
         for _ in 0..2 {
-            fake.fault(op, Fault::CutBefore);
+            fake.inject_fault(op, Fault::DisconnectBefore);
         }
         let delete = view.delete("/t").with_children().guaranteed();
         // Reads are repeated: then there is nothing to report.
         let done = delete.await;
         assert_eq!(done.is_ok(), op == OpCode::GET_CHILDREN2, "{done:?}");
-        fake.until("the worker deletes it", |fake| {
-            fake.names("/app").is_empty()
+        fake.wait_until("the worker deletes it", |fake| {
+            fake.children("/app").is_empty()
         })
         .await;
-        fake.forget_faults();
+        fake.clear_faults();
     }
     // The version is that of the node itself, as without the worker.
     fill();
-    fake.fault(OpCode::MULTI, Fault::CutBefore);
+    fake.inject_fault(OpCode::MULTI, Fault::DisconnectBefore);
     let mut given_up = client.background_errors();
     let delete = view.delete("/t").version(7).with_children();
     assert!(delete.guaranteed().await.unwrap_err().is_transient());
-    let refused = soon(given_up.next()).await.unwrap().to_string();
+    let refused = with_timeout(given_up.next()).await.unwrap().to_string();
     assert!(refused.contains("version"), "{refused}");
     assert_eq!(
-        (fake.names("/app"), fake.names("/app/t").len()),
+        (fake.children("/app"), fake.children("/app/t").len()),
         (vec!["t".to_owned()], 0)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn answers_do_not_enter_the_worker() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     client.create("/a/b", "").await.unwrap();
@@ -298,17 +303,19 @@ async fn answers_do_not_enter_the_worker() {
     );
     // Anything in the worker's queue would come before the answer to this.
     client.delete_in_background(zpath!("/a/b"));
-    fake.until("the background delete", |fake| fake.names("/a").is_empty())
-        .await;
+    fake.wait_until("the background delete", |fake| {
+        fake.children("/a").is_empty()
+    })
+    .await;
     // The missing node was noticed before a delete was sent.
-    assert_eq!(fake.count(OpCode::DELETE), 3);
+    assert_eq!(fake.request_count(OpCode::DELETE), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    fake.fault(OpCode::CREATE2, Fault::CutBefore);
+    fake.inject_fault(OpCode::CREATE2, Fault::DisconnectBefore);
     let (first, second, third) = tokio::join!(
         client.create("/first", "").send(),
         client.create("/second", "").send(),
@@ -318,68 +325,70 @@ async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
         assert_eq!(lost.unwrap_err().outcome(), Outcome::Unknown);
     }
     third.unwrap();
-    assert_eq!(fake.names("/"), ["third"]);
+    assert_eq!(fake.children("/"), ["third"]);
 }
 
 /// Others may have made a node of that name by then.
 #[tokio::test(start_paused = true)]
 async fn a_guaranteed_delete_of_one_session_does_not_happen_in_the_next() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     client.create("/b", "").await.unwrap();
     let session = client.session_id();
     let this_session = client.with_session(session);
-    fake.accept(false);
-    fake.fault(OpCode::DELETE, Fault::CutBefore);
+    fake.set_accepting(false);
+    fake.inject_fault(OpCode::DELETE, Fault::DisconnectBefore);
     let error = this_session.delete("/a").guaranteed().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     fake.expire_all();
     // Behind the other one in the worker's queue.
     client.delete_in_background(zpath!("/b"));
-    fake.accept(true);
-    fake.until("the background delete", |fake| fake.names("/") == ["a"])
+    fake.set_accepting(true);
+    fake.wait_until("the background delete", |fake| fake.children("/") == ["a"])
         .await;
     assert_ne!(client.session_id(), session);
-    assert_eq!(fake.count(OpCode::DELETE), 2);
+    assert_eq!(fake.request_count(OpCode::DELETE), 2);
 }
 
 /// A server that takes no writes is no refusal: the client looks for one that does, and may be at it already.
 #[tokio::test(start_paused = true)]
 async fn the_worker_waits_for_a_server_that_takes_writes() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     client.create("/b", "").await.unwrap();
-    fake.refuse(Some((OpCode::DELETE, ErrorCode::NOT_READ_ONLY)));
+    fake.set_rejected(Some((OpCode::DELETE, ErrorCode::NOT_READ_ONLY)));
     assert_eq!(
         client.delete("/a").guaranteed().await.unwrap_err().code(),
         Some(ErrorCode::NOT_READ_ONLY)
     );
     client.delete_in_background(zpath!("/b"));
-    fake.until("both were tried again", |fake| {
-        fake.count(OpCode::DELETE) >= 5
+    fake.wait_until("both were tried again", |fake| {
+        fake.request_count(OpCode::DELETE) >= 5
     })
     .await;
-    fake.refuse(None);
-    fake.until("the background deletes", |fake| fake.names("/").is_empty())
-        .await;
+    fake.set_rejected(None);
+    fake.wait_until("the background deletes", |fake| {
+        fake.children("/").is_empty()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn quiet_and_idempotent_deletes_take_absence_for_success() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.delete("/x").quietly().await.unwrap();
     client.create("/a", "").await.unwrap();
-    fake.fault(OpCode::DELETE, Fault::CutAfter);
+    fake.inject_fault(OpCode::DELETE, Fault::DisconnectAfter);
     client.delete("/a").idempotent().await.unwrap();
-    assert_eq!(fake.names("/"), [""; 0]);
+    assert_eq!(fake.children("/"), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_subtree_goes_whole_even_while_others_fill_it() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.tree(|tree| {
         for path in ["/t", "/t/a", "/t/b", "/t/a/1", "/t/a/2", "/t/a/2/x"] {
@@ -389,9 +398,9 @@ async fn a_subtree_goes_whole_even_while_others_fill_it() {
     let fill = |tree: &mut testkit::fake::Tree| {
         drop(tree.create("/t/late", "", CreateMode::Persistent, 0))
     };
-    fake.fault(OpCode::DELETE, Fault::First(Box::new(fill)));
+    fake.inject_fault(OpCode::DELETE, Fault::MutateBefore(Box::new(fill)));
     client.delete("/t").with_children().await.unwrap();
-    assert_eq!(fake.names("/"), [""; 0]);
+    assert_eq!(fake.children("/"), [""; 0]);
     assert_eq!(
         client
             .delete("/t")
@@ -403,14 +412,14 @@ async fn a_subtree_goes_whole_even_while_others_fill_it() {
     );
     let root = client.delete("/").with_children().await.unwrap_err();
     assert_eq!(
-        (root.outcome(), fake.count(OpCode::DELETE)),
+        (root.outcome(), fake.request_count(OpCode::DELETE)),
         (Outcome::NotDone, 2)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_multi_answers_each_handle_with_its_type() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     let mut multi = client.multi();
@@ -444,16 +453,16 @@ async fn a_multi_answers_each_handle_with_its_type() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_multi_names_the_operation_and_changes_nothing() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let mut multi = client.multi();
     multi.create("/a", "");
     let missing = multi.set_data("/missing", "").handle();
     multi.create("/b", "");
     let error = multi.commit().await.unwrap_err();
-    assert!(error.is_at(missing));
+    assert!(error.is_caused_by(missing));
     assert_eq!(
-        (error.failed(), error.code()),
+        (error.failed_index(), error.code()),
         (Some(1), Some(ErrorCode::NO_NODE))
     );
     assert_eq!(
@@ -471,30 +480,30 @@ async fn a_failed_multi_names_the_operation_and_changes_nothing() {
     assert!(std::error::Error::source(&error).is_none());
     let error = zk_client::Error::from(error);
     assert!(error.to_string().contains("/missing"), "{error}");
-    assert_eq!(fake.names("/"), [""; 0]);
+    assert_eq!(fake.children("/"), [""; 0]);
 
     let mut multi = client.multi();
     multi.delete("/x");
     let bad = multi.create("no-slash", "").handle();
     let error = multi.commit().await.unwrap_err();
-    assert!(error.is_at(bad) && !error.is_at(missing) && error.code().is_none());
+    assert!(error.is_caused_by(bad) && !error.is_caused_by(missing) && error.code().is_none());
     // Each option counts whenever it is set: a sequential node may end in a slash.
     let mut multi = client.multi();
     let timed = multi.create("/t", "").ttl(Duration::from_secs(1)).handle();
     multi.create("/", "").mode(CreateMode::PersistentSequential);
     let error = multi.commit().await.unwrap_err();
-    assert!(error.is_at(timed), "{error}");
+    assert!(error.is_caused_by(timed), "{error}");
     assert_eq!(
         error.to_string(),
         "multi, operation 1 of 2: create \"/t\": a time to live needs mode() with CreateMode::PersistentWithTtl or \
          PersistentSequentialWithTtl"
     );
-    assert_eq!(fake.count(OpCode::MULTI), 1, "nothing was sent");
+    assert_eq!(fake.request_count(OpCode::MULTI), 1, "nothing was sent");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_of_reads_answers_each_on_its_own() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "x").await.unwrap();
     client.create("/a/b", "").await.unwrap();
@@ -514,7 +523,7 @@ async fn a_batch_of_reads_answers_each_on_its_own() {
 
 #[tokio::test(start_paused = true)]
 async fn a_view_hides_its_root_everywhere() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let app = client.with_namespace("/app/x").unwrap();
     assert_eq!(app.root().as_str(), "/app/x");
@@ -532,7 +541,7 @@ async fn a_view_hides_its_root_everywhere() {
         .await
         .unwrap();
     assert_eq!(created.path.as_str(), "/l/n-0000000000");
-    assert_eq!(fake.names("/app/x/l"), ["n-0000000000"]);
+    assert_eq!(fake.children("/app/x/l"), ["n-0000000000"]);
     assert_eq!(
         app.get_ephemerals("/").await.unwrap(),
         std::slice::from_ref(&created.path)
@@ -565,15 +574,15 @@ async fn a_view_hides_its_root_everywhere() {
         .with_container_parents()
         .await
         .unwrap();
-    assert_eq!(fake.names("/other/y/a"), ["b"]);
+    assert_eq!(fake.children("/other/y/a"), ["b"]);
     assert!(client.with_namespace("nope").is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_deadline_ends_a_call_that_is_not_answered() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    fake.fault(OpCode::GET_DATA, Fault::Silence);
+    fake.inject_fault(OpCode::GET_DATA, Fault::NoReply);
     let retry = zk_client::retry::Retry::new(zk_client::retry::RetryForever::new(
         Duration::from_millis(1),
     ));
@@ -587,7 +596,7 @@ async fn a_deadline_ends_a_call_that_is_not_answered() {
 
 #[tokio::test(start_paused = true)]
 async fn the_builder_says_whether_and_how_often_a_read_is_repeated() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let builder = || through(fake.proxy());
     let policy = |retries| zk_client::retry::RetryNTimes::new(retries, Duration::from_millis(1));
     for (builder, is_repeated) in [
@@ -597,7 +606,7 @@ async fn the_builder_says_whether_and_how_often_a_read_is_repeated() {
         (builder().retry(policy(1)), true),
     ] {
         let client = builder.connect().await.unwrap();
-        fake.fault(OpCode::GET_DATA, Fault::CutAfter);
+        fake.inject_fault(OpCode::GET_DATA, Fault::DisconnectAfter);
         let read = client.get_data("/").await;
         assert_eq!(read.is_ok(), is_repeated, "{read:?}");
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::support::through;
 use crate::support::{connect, retrying};
-use testkit::fake::{Fake, Fault};
-use testkit::wait::soon;
+use testkit::fake::{FakeServer, Fault};
+use testkit::wait::with_timeout;
 use zk_client::{CreateMode, EventKind, OpCode, WatchedEvent, WatcherType, zpath};
 
 fn plain(event: &WatchedEvent) -> (EventKind, &str) {
@@ -18,30 +18,42 @@ fn create(tree: &mut testkit::fake::Tree, path: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn each_read_watches_what_it_read() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (stat, created) = client.exists("/a").watch().await.unwrap();
     assert_eq!((stat, created.path()), (None, zpath!("/a")));
     let (_, child) = client.get_children("/").watch().await.unwrap();
-    fake.change(|tree| create(tree, "/a"));
-    assert_eq!(plain(&soon(created).await), (EventKind::Created, "/a"));
-    assert_eq!(plain(&soon(child).await), (EventKind::ChildrenChanged, "/"));
+    fake.update_tree(|tree| create(tree, "/a"));
+    assert_eq!(
+        plain(&with_timeout(created).await),
+        (EventKind::Created, "/a")
+    );
+    assert_eq!(
+        plain(&with_timeout(child).await),
+        (EventKind::ChildrenChanged, "/")
+    );
 
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     let (stat, deleted) = client.exists("/a").watch().await.unwrap();
     assert!(stat.is_some());
-    fake.change(|tree| tree.set("/a", "x", -1)).unwrap();
-    assert_eq!(plain(&soon(changed).await), (EventKind::DataChanged, "/a"));
-    assert_eq!(plain(&soon(deleted).await), (EventKind::DataChanged, "/a"));
+    fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
+    assert_eq!(
+        plain(&with_timeout(changed).await),
+        (EventKind::DataChanged, "/a")
+    );
+    assert_eq!(
+        plain(&with_timeout(deleted).await),
+        (EventKind::DataChanged, "/a")
+    );
 
     let (_, gone) = client.get_children("/a").watch().await.unwrap();
-    fake.change(|tree| tree.delete("/a", -1)).unwrap();
-    assert_eq!(plain(&soon(gone).await), (EventKind::Deleted, "/a"));
+    fake.update_tree(|tree| tree.delete("/a", -1)).unwrap();
+    assert_eq!(plain(&with_timeout(gone).await), (EventKind::Deleted, "/a"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "0").await.unwrap();
     for round in 1..100 {
@@ -64,7 +76,7 @@ async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
 
 #[tokio::test(start_paused = true)]
 async fn an_absent_node_gets_no_data_watch() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     assert!(client.get_data("/a").watch().await.is_err());
     assert!(client.get_children("/a").watch().await.is_err());
@@ -73,53 +85,68 @@ async fn an_absent_node_gets_no_data_watch() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c8_a_change_during_a_lost_connection_fires_once() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     let (_, created) = client.exists("/b").watch().await.unwrap();
     let (_, child) = client.get_children("/").watch().await.unwrap();
-    fake.accept(false);
-    fake.cut();
-    fake.change(|tree| {
+    fake.set_accepting(false);
+    fake.disconnect_all();
+    fake.update_tree(|tree| {
         tree.set("/a", "x", -1).unwrap();
         create(tree, "/b");
     });
-    fake.accept(true);
-    assert_eq!(plain(&soon(changed).await), (EventKind::DataChanged, "/a"));
-    assert_eq!(plain(&soon(created).await), (EventKind::Created, "/b"));
-    assert_eq!(plain(&soon(child).await), (EventKind::ChildrenChanged, "/"));
+    fake.set_accepting(true);
+    assert_eq!(
+        plain(&with_timeout(changed).await),
+        (EventKind::DataChanged, "/a")
+    );
+    assert_eq!(
+        plain(&with_timeout(created).await),
+        (EventKind::Created, "/b")
+    );
+    assert_eq!(
+        plain(&with_timeout(child).await),
+        (EventKind::ChildrenChanged, "/")
+    );
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_without_a_change_survives_a_lost_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
-    fake.cut();
+    fake.disconnect_all();
     // Answered on the new connection, so the watches are back.
     client.sync("/").await.unwrap();
-    fake.change(|tree| tree.set("/a", "x", -1)).unwrap();
-    assert_eq!(plain(&soon(changed).await), (EventKind::DataChanged, "/a"));
+    fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
+    assert_eq!(
+        plain(&with_timeout(changed).await),
+        (EventKind::DataChanged, "/a")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c9_a_watch_whose_reply_was_lost_is_set_by_the_repeat() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "").await.unwrap();
-    fake.fault(OpCode::GET_DATA, Fault::CutAfter);
+    fake.inject_fault(OpCode::GET_DATA, Fault::DisconnectAfter);
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
-    fake.change(|tree| tree.set("/a", "x", -1)).unwrap();
-    assert_eq!(plain(&soon(changed).await), (EventKind::DataChanged, "/a"));
+    fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
+    assert_eq!(
+        plain(&with_timeout(changed).await),
+        (EventKind::DataChanged, "/a")
+    );
 }
 
 /// A reader that stands still for two timeouts: the session goes on, pings flow, and no event is lost.
 #[tokio::test(start_paused = true)]
 async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let timeout = Duration::from_secs(3);
     let client = through(fake.proxy())
         .session_timeout(timeout)
@@ -131,28 +158,28 @@ async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
     let mut watch = client.watch("/a").await.unwrap();
     let changes = 5_000;
     for _ in 0..changes {
-        fake.change(|tree| tree.set("/a", "x", -1)).unwrap();
+        fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     }
     // Then silence, but for pings: without their answers the connection would be given up, and the watch tell of a gap.
     let start = tokio::time::Instant::now();
-    fake.until("two timeouts", |_| start.elapsed() >= timeout * 2)
+    fake.wait_until("two timeouts", |_| start.elapsed() >= timeout * 2)
         .await;
     assert_eq!(client.exists("/a").await.unwrap().unwrap().version, changes);
     assert_eq!(client.session_id(), session);
     for _ in 0..changes {
-        let event = soon(async { watch.next().await.unwrap() }).await;
+        let event = with_timeout(async { watch.next().await.unwrap() }).await;
         assert_eq!(plain(&event), (EventKind::DataChanged, "/a"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn persistent_watches_go_on_and_tell_of_gaps() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let mut node = client.watch("/a").await.unwrap();
     let mut tree_watch = client.watch("/a").recursive().await.unwrap();
-    fake.change(|tree| {
+    fake.update_tree(|tree| {
         create(tree, "/a/b");
         create(tree, "/a/b/c");
         tree.set("/a", "x", -1).unwrap();
@@ -162,7 +189,7 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
         (EventKind::DataChanged, "/a"),
     ] {
         assert_eq!(
-            plain(&soon(async { node.next().await.unwrap() }).await),
+            plain(&with_timeout(async { node.next().await.unwrap() }).await),
             expected
         );
     }
@@ -172,41 +199,42 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
         (EventKind::DataChanged, "/a"),
     ] {
         assert_eq!(
-            plain(&soon(async { tree_watch.next().await.unwrap() }).await),
+            plain(&with_timeout(async { tree_watch.next().await.unwrap() }).await),
             expected
         );
     }
 
-    fake.accept(false);
-    fake.cut();
-    fake.change(|tree| tree.set("/a", "unseen", -1)).unwrap();
-    fake.accept(true);
+    fake.set_accepting(false);
+    fake.disconnect_all();
+    fake.update_tree(|tree| tree.set("/a", "unseen", -1))
+        .unwrap();
+    fake.set_accepting(true);
     client.sync("/").await.unwrap();
-    fake.change(|tree| tree.delete("/a/b/c", -1)).unwrap();
-    let gap = soon(async { tree_watch.next().await.unwrap() }).await;
+    fake.update_tree(|tree| tree.delete("/a/b/c", -1)).unwrap();
+    let gap = with_timeout(async { tree_watch.next().await.unwrap() }).await;
     assert_eq!(gap.kind, EventKind::Gap);
-    let event = soon(async { tree_watch.next().await.unwrap() }).await;
+    let event = with_timeout(async { tree_watch.next().await.unwrap() }).await;
     assert_eq!(plain(&event), (EventKind::Deleted, "/a/b/c"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c6_the_end_of_the_session_ends_every_watch_once() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     let mut going_on = client.watch("/a").await.unwrap();
     fake.expire_all();
-    let event = soon(changed).await;
-    assert_eq!(event.kind, EventKind::End);
-    let event = soon(async { going_on.next().await.unwrap() }).await;
-    assert_eq!(event.kind, EventKind::End);
+    let event = with_timeout(changed).await;
+    assert_eq!(event.kind, EventKind::Closed);
+    let event = with_timeout(async { going_on.next().await.unwrap() }).await;
+    assert_eq!(event.kind, EventKind::Closed);
     assert_eq!(going_on.next().await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn dropped_watches_are_unregistered_at_the_server() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     let first = client.get_data("/a").watch().await.unwrap();
@@ -214,15 +242,15 @@ async fn dropped_watches_are_unregistered_at_the_server() {
     let persistent = client.watch("/p").await.unwrap();
     drop(first);
     drop(persistent);
-    fake.until("the persistent watch is removed", |fake| {
-        fake.count(OpCode::REMOVE_WATCHES) == 1
+    fake.wait_until("the persistent watch is removed", |fake| {
+        fake.request_count(OpCode::REMOVE_WATCHES) == 1
     })
     .await;
     // Another watch still needs the one at the server.
     assert!(client.check_watches("/a", WatcherType::Data).await.unwrap());
     drop(second);
-    fake.until("the data watch is removed", |fake| {
-        fake.count(OpCode::REMOVE_WATCHES) == 2
+    fake.wait_until("the data watch is removed", |fake| {
+        fake.request_count(OpCode::REMOVE_WATCHES) == 2
     })
     .await;
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
@@ -230,31 +258,34 @@ async fn dropped_watches_are_unregistered_at_the_server() {
 
 #[tokio::test(start_paused = true)]
 async fn a_view_shows_its_own_paths_in_events() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let app = client.with_namespace("/app").unwrap();
     app.ensure_namespace().await.unwrap();
     let mut below = app.watch("/").recursive().await.unwrap();
     let (_, child) = app.get_children("/").watch().await.unwrap();
-    fake.change(|tree| create(tree, "/app/x"));
+    fake.update_tree(|tree| create(tree, "/app/x"));
     assert_eq!(
-        plain(&soon(async { below.next().await.unwrap() }).await),
+        plain(&with_timeout(async { below.next().await.unwrap() }).await),
         (EventKind::Created, "/x")
     );
-    assert_eq!(plain(&soon(child).await), (EventKind::ChildrenChanged, "/"));
+    assert_eq!(
+        plain(&with_timeout(child).await),
+        (EventKind::ChildrenChanged, "/")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn watches_of_dropped_reads_are_not_left_behind() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
-    for when in testkit::cancel::every_way(8) {
-        let _ = testkit::cancel::dropped(client.get_data("/a").watch().send(), when).await;
-        let _ = testkit::cancel::dropped(client.exists("/nope").watch().send(), when).await;
-        let _ = testkit::cancel::dropped(client.watch("/a").send(), when).await;
+    for when in testkit::cancel::drop_points(8) {
+        let _ = testkit::cancel::drop_at(client.get_data("/a").watch().send(), when).await;
+        let _ = testkit::cancel::drop_at(client.exists("/nope").watch().send(), when).await;
+        let _ = testkit::cancel::drop_at(client.watch("/a").send(), when).await;
         for path in ["/a", "/nope"] {
-            fake.until("no watch is left", |fake| fake.watches(path) == 0)
+            fake.wait_until("no watch is left", |fake| fake.watches(path) == 0)
                 .await;
         }
         client.sync("/").await.unwrap();

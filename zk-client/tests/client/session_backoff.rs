@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use testkit::fake::Fake;
+use testkit::fake::FakeServer;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, EventKind, OpCode};
 
@@ -17,9 +17,9 @@ const MOST_IN_A_MINUTE: usize = 30;
 const LONGEST_WAIT: Duration = Duration::from_millis(5_200);
 
 /// Counts the handshakes of a minute, then lets the server recover, and waits for an answer.
-async fn a_minute_and_after(fake: &Fake, client: &Client, recover: impl FnOnce()) {
+async fn a_minute_and_after(fake: &FakeServer, client: &Client, recover: impl FnOnce()) {
     let (session, before) = (client.session_id(), fake.handshakes());
-    fake.cut();
+    fake.disconnect_all();
     tokio::time::sleep(MINUTE).await;
     let handshakes = fake.handshakes() - before;
     assert!((5..MOST_IN_A_MINUTE).contains(&handshakes), "{handshakes}");
@@ -30,7 +30,7 @@ async fn a_minute_and_after(fake: &Fake, client: &Client, recover: impl FnOnce()
     assert_eq!(client.session_id(), session);
     // All is well: the next loss is followed by an attempt at once.
     let before = fake.handshakes();
-    fake.cut();
+    fake.disconnect_all();
     let cut = Instant::now();
     while client.exists("/").await.is_err() {}
     assert!(
@@ -43,21 +43,21 @@ async fn a_minute_and_after(fake: &Fake, client: &Client, recover: impl FnOnce()
 
 #[tokio::test(start_paused = true)]
 async fn fs_c8_a_server_that_always_refuses_the_watches_is_not_stormed() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (_, watch) = client.exists("/a").watch().await.unwrap();
-    fake.refuse(Some((OpCode::SET_WATCHES, ErrorCode::MARSHALLING_ERROR)));
-    a_minute_and_after(&fake, &client, || fake.refuse(None)).await;
+    fake.set_rejected(Some((OpCode::SET_WATCHES, ErrorCode::MARSHALLING_ERROR)));
+    a_minute_and_after(&fake, &client, || fake.set_rejected(None)).await;
     // The watch has come through it all.
     client.create("/a", "").await.unwrap();
-    assert_ne!(watch.await.kind, EventKind::End);
+    assert_ne!(watch.await.kind, EventKind::Closed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c13_a_server_that_shakes_hands_and_hangs_up_is_not_stormed() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.exists("/").await.unwrap();
-    fake.hang_up(true);
-    a_minute_and_after(&fake, &client, || fake.hang_up(false)).await;
+    fake.set_close_after_handshake(true);
+    a_minute_and_after(&fake, &client, || fake.set_close_after_handshake(false)).await;
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::support::connect;
 use crate::support::through;
-use testkit::cancel::{dropped, every_way};
-use testkit::fake::{Fake, Fault};
-use testkit::wait::PATIENCE;
+use testkit::cancel::{drop_at, drop_points};
+use testkit::fake::{FakeServer, Fault};
+use testkit::wait::WAIT_TIMEOUT;
 use tokio::runtime::Handle;
 use zk_client::{Client, CreateMode, ErrorKind, EventKind, OpCode, Outcome, SessionState};
 
@@ -26,7 +26,7 @@ async fn back_to(before: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c16_a_closed_client_leaves_nothing() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     let client = connect(&fake).await;
     client
@@ -36,8 +36,8 @@ async fn fs_c16_a_closed_client_leaves_nothing() {
         .unwrap();
     let (_, watch) = client.exists("/other").watch().await.unwrap();
     client.close().await.unwrap();
-    assert_eq!(fake.names("/"), Vec::<String>::new());
-    assert_eq!(watch.await.kind, EventKind::End);
+    assert_eq!(fake.children("/"), Vec::<String>::new());
+    assert_eq!(watch.await.kind, EventKind::Closed);
     let error = client.exists("/").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
@@ -50,14 +50,14 @@ async fn fs_c16_a_closed_client_leaves_nothing() {
 /// Whoever waits for errors would wait for ever, as long as there is any handle.
 #[tokio::test(start_paused = true)]
 async fn who_listens_for_errors_hears_that_the_client_is_closed() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let mut errors = client.background_errors();
     let known = std::io::Error::other("known");
     client.report_background_error("it failed", known);
     client.close().await.unwrap();
-    assert_eq!(errors.next().await.unwrap().what, "it failed");
-    let ended = tokio::time::timeout(PATIENCE, errors.next()).await;
+    assert_eq!(errors.next().await.unwrap().context, "it failed");
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, errors.next()).await;
     assert!(ended.unwrap().is_none());
     let mut late = client.background_errors();
     assert!(late.next().await.is_none());
@@ -65,7 +65,7 @@ async fn who_listens_for_errors_hears_that_the_client_is_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c16_a_client_let_go_leaves_nothing() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     let client = connect(&fake).await;
     let view = client.with_namespace("/x").unwrap();
@@ -77,28 +77,28 @@ async fn fs_c16_a_client_let_go_leaves_nothing() {
         .unwrap();
     drop(client);
     assert_eq!(
-        fake.count(OpCode::CLOSE_SESSION),
+        fake.request_count(OpCode::CLOSE_SESSION),
         0,
         "a view holds the session"
     );
     drop(view);
     back_to(before).await;
-    assert_eq!(fake.count(OpCode::CLOSE_SESSION), 1);
-    assert_eq!(fake.names("/"), Vec::<String>::new());
+    assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), 1);
+    assert_eq!(fake.children("/"), Vec::<String>::new());
     let mut last = None;
     while let Some(event) = watch.next().await {
         last = Some(event);
     }
-    assert_eq!(last.unwrap().kind, EventKind::End);
+    assert_eq!(last.unwrap().kind, EventKind::Closed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c16_let_go_without_a_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     let client = connect(&fake).await;
-    fake.accept(false);
-    fake.cut();
+    fake.set_accepting(false);
+    fake.disconnect_all();
     crate::support::disconnected(&client).await;
     // A request that waits for a connection is dropped with its future.
     assert!(
@@ -109,18 +109,18 @@ async fn fs_c16_let_go_without_a_connection() {
     drop(client);
     back_to(before).await;
     // Once more, with a server that is back soon: the session does not outlive its client by its timeout.
-    fake.accept(true);
+    fake.set_accepting(true);
     let client = connect(&fake).await;
-    let closed = fake.count(OpCode::CLOSE_SESSION);
-    fake.accept(false);
-    fake.cut();
+    let closed = fake.request_count(OpCode::CLOSE_SESSION);
+    fake.set_accepting(false);
+    fake.disconnect_all();
     crate::support::disconnected(&client).await;
     drop(client);
-    fake.accept(true);
+    fake.set_accepting(true);
     back_to(before).await;
-    assert_eq!(fake.count(OpCode::CLOSE_SESSION), closed + 1);
+    assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), closed + 1);
     // Never connected at all.
-    fake.accept(false);
+    fake.set_accepting(false);
     let client = through(fake.proxy()).start().unwrap();
     drop(client);
     back_to(before).await;
@@ -128,7 +128,7 @@ async fn fs_c16_let_go_without_a_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c16_close_in_the_middle_of_things() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     // Requests in flight are answered before the close.
     let client = connect(&fake).await;
@@ -139,7 +139,7 @@ async fn fs_c16_close_in_the_middle_of_things() {
     // The answer never comes.
     let client = through(fake.proxy()).session_timeout(Duration::from_millis(900));
     let client = client.connect().await.unwrap();
-    fake.fault(OpCode::CLOSE_SESSION, Fault::Silence);
+    fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
     let error = client.close().await.unwrap_err();
     assert_eq!(
         (error.op(), error.outcome()),
@@ -147,26 +147,26 @@ async fn fs_c16_close_in_the_middle_of_things() {
     );
     // While reconnecting: on the next connection.
     let client = connect(&fake).await;
-    let closes = fake.count(OpCode::CLOSE_SESSION);
-    fake.cut();
+    let closes = fake.request_count(OpCode::CLOSE_SESSION);
+    fake.disconnect_all();
     client.close().await.unwrap();
-    assert_eq!(fake.count(OpCode::CLOSE_SESSION), closes + 1);
+    assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), closes + 1);
     drop(client);
     back_to(before).await;
 }
 
 #[tokio::test]
 async fn dropped_at_every_await_point() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     let mut finished = 0;
-    for when in every_way(8) {
-        let hosts = fake.address.to_string();
-        if let Some(client) = dropped(Client::connect(&hosts), when).await {
+    for when in drop_points(8) {
+        let hosts = fake.addr.to_string();
+        if let Some(client) = drop_at(Client::connect(&hosts), when).await {
             let client = client.unwrap();
-            let _ = dropped(client.add_auth("digest", "a:b"), when).await;
+            let _ = drop_at(client.add_auth("digest", "a:b"), when).await;
             client.exists("/").await.unwrap();
-            finished += usize::from(dropped(client.close(), when).await.is_some());
+            finished += usize::from(drop_at(client.close(), when).await.is_some());
         }
         back_to(before).await;
     }
@@ -175,17 +175,17 @@ async fn dropped_at_every_await_point() {
 
 #[tokio::test(start_paused = true)]
 async fn many_sessions_leave_nothing() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let before = tasks();
     let mut clients = Vec::new();
     for _ in 0..50 {
         clients.push(connect(&fake).await);
     }
-    fake.cut();
+    fake.disconnect_all();
     for client in &clients {
         while client.exists("/").await.is_err() {}
     }
     drop(clients);
     back_to(before).await;
-    assert_eq!(fake.count(OpCode::CLOSE_SESSION), 50);
+    assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), 50);
 }

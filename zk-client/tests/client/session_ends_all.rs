@@ -6,7 +6,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use crate::support::through;
-use testkit::fake::Fake;
+use testkit::fake::FakeServer;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use zk_client::retry::{Retry, RetryForever};
@@ -126,10 +126,10 @@ impl Followers {
         let mut tasks = JoinSet::new();
         let (_, once) = client.exists("/w").watch().await.unwrap();
         let mut stream = client.watch("/w").await.unwrap();
-        tasks.spawn(async move { assert_eq!(once.await.kind, EventKind::End) });
+        tasks.spawn(async move { assert_eq!(once.await.kind, EventKind::Closed) });
         tasks.spawn(async move {
             while let Some(event) = stream.next().await {
-                if event.kind == EventKind::End {
+                if event.kind == EventKind::Closed {
                     assert_eq!(stream.next().await, None);
                     return;
                 }
@@ -197,23 +197,23 @@ impl UnderWay {
 /// The ways in which nobody answers.
 const SILENCES: [&str; 2] = ["no connection", "a server that answers pings only"];
 
-fn silence(fake: &Fake, silence: &str) {
+fn silence(fake: &FakeServer, silence: &str) {
     if silence == SILENCES[0] {
-        fake.accept(false);
-        fake.cut();
+        fake.set_accepting(false);
+        fake.disconnect_all();
     } else {
-        fake.deaf(true);
+        fake.pings_only(true);
     }
 }
 
 /// Waits for ever, where that is up to it.
-fn patient(fake: &Fake) -> ClientBuilder {
+fn patient(fake: &FakeServer) -> ClientBuilder {
     through(fake.proxy())
         .session_timeout(TIMEOUT)
-        .connect_patience(Duration::MAX)
+        .connection_timeout(Duration::MAX)
 }
 
-async fn silenced(fake: &Fake, client: &Client, how: &str) {
+async fn silenced(fake: &FakeServer, client: &Client, how: &str) {
     silence(fake, how);
     if how == SILENCES[0] {
         crate::support::disconnected(client).await;
@@ -223,7 +223,7 @@ async fn silenced(fake: &Fake, client: &Client, how: &str) {
 #[tokio::test(start_paused = true)]
 async fn everything_ends_when_the_client_is_closed() {
     for how in SILENCES {
-        let fake = Fake::start().await;
+        let fake = FakeServer::start().await;
         let client = patient(&fake).connect().await.unwrap();
         let mut followers = Followers::begin(&client).await;
         followers.of_the_client(&client);
@@ -255,7 +255,7 @@ fn everything_ends_when_the_clients_runtime_is_gone() {
         .unwrap();
     for how in SILENCES {
         let (clients, callers): (Runtime, Runtime) = (new(), new());
-        let fake = servers.block_on(Fake::start());
+        let fake = servers.block_on(FakeServer::start());
         let client = clients.block_on(patient(&fake).connect()).unwrap();
         let (once, repeated, followers) = clients.block_on(async {
             let (_, watch) = client.exists("/w").watch().await.unwrap();
@@ -265,7 +265,7 @@ fn everything_ends_when_the_clients_runtime_is_gone() {
                     tasks: JoinSet::new(),
                 };
                 followers.of_the_client(&client);
-                let watched = async move { assert_eq!(watch.await.kind, EventKind::End) };
+                let watched = async move { assert_eq!(watch.await.kind, EventKind::Closed) };
                 followers.tasks.spawn(watched);
                 let (once, repeated) = (UnderWay::once(&client), UnderWay::repeated(&client));
                 (once, repeated, followers)
@@ -308,10 +308,14 @@ async fn what_belongs_to_a_session_ends_with_it() {
                 continue;
             }
             let what = format!("{how}, the end told by {told_by}");
-            let fake = Fake::start().await;
+            let fake = FakeServer::start().await;
             let client = patient(&fake);
             // A client that goes on with another session repeats what it is told to repeat: that ends with the client.
-            let last = client.on_expiry(ExpiryPolicy::End).connect().await.unwrap();
+            let last = client
+                .on_expiry(ExpiryPolicy::Close)
+                .connect()
+                .await
+                .unwrap();
             let client = patient(&fake).connect().await.unwrap();
             let mut followers = Followers::begin(&last).await;
             followers.of_the_client(&last);
@@ -326,7 +330,7 @@ async fn what_belongs_to_a_session_ends_with_it() {
             tokio::task::yield_now().await;
             if told_by == "a server" {
                 fake.expire_all();
-                fake.accept(true);
+                fake.set_accepting(true);
             }
             // What was on its way is lost with its connection, before anybody knows of the session.
             let over = |kind: &ErrorKind| {
@@ -348,7 +352,7 @@ async fn what_belongs_to_a_session_ends_with_it() {
 #[tokio::test(start_paused = true)]
 async fn those_who_wait_for_room_are_told_as_well() {
     for closed in [true, false] {
-        let fake = Fake::start().await;
+        let fake = FakeServer::start().await;
         let client = patient(&fake).max_in_flight(1).connect().await.unwrap();
         silenced(&fake, &client, SILENCES[0]).await;
         let calls = (0..1_100).map(|_| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::connect;
 use crate::support::through;
-use testkit::fake::{Fake, Fault};
+use testkit::fake::{FakeServer, Fault};
 use testkit::proxy::{Direction, Proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,8 +18,8 @@ const LONGEST_FRAME: usize = 100;
 /// TLS, and whatever writes in blocks, may take bytes and keep them.
 #[tokio::test]
 async fn a_stream_of_the_users_own_that_holds_bytes_back_is_flushed() {
-    let fake = Fake::start().await;
-    let address = fake.address;
+    let fake = FakeServer::start().await;
+    let address = fake.addr;
     let builder = Client::builder("fake")
         .unwrap()
         .connector(move |_| async move {
@@ -31,7 +31,7 @@ async fn a_stream_of_the_users_own_that_holds_bytes_back_is_flushed() {
     client.close().await.unwrap();
 }
 
-async fn proxied(fake: &Fake) -> (Client, Proxy) {
+async fn proxied(fake: &FakeServer) -> (Client, Proxy) {
     let proxy = fake.proxy();
     let builder = through(proxy.clone());
     let client = builder.reconnect_jitter(Duration::ZERO).connect().await;
@@ -49,7 +49,7 @@ async fn until(client: &Client, wanted: impl FnMut(&SessionState) -> bool) -> Se
 }
 
 /// A create through the proxy; true if it was answered.
-async fn create_and_check(fake: &Fake, client: &Client, proxy: &Proxy, path: &str) -> bool {
+async fn create_and_check(fake: &FakeServer, client: &Client, proxy: &Proxy, path: &str) -> bool {
     let session = client.session_id();
     let result = client.create(path, "data").send().await;
     proxy.heal();
@@ -60,7 +60,11 @@ async fn create_and_check(fake: &Fake, client: &Client, proxy: &Proxy, path: &st
     let there = client.exists(path).await.unwrap().is_some();
     assert_eq!(client.session_id(), session);
     let asked = (OpCode::CREATE2, path.to_owned());
-    let arrived = fake.log().iter().filter(|entry| **entry == asked).count();
+    let arrived = fake
+        .requests()
+        .iter()
+        .filter(|entry| **entry == asked)
+        .count();
     assert!(arrived <= 1, "sent {arrived} times");
     assert_eq!(there, arrived == 1);
     assert!(there || result.is_err(), "a success that did not happen");
@@ -69,11 +73,11 @@ async fn create_and_check(fake: &Fake, client: &Client, proxy: &Proxy, path: &st
 
 #[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_a_request() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let (client, proxy) = proxied(&fake).await;
     let mut answered = Vec::new();
     for bytes in 0..LONGEST_FRAME {
-        proxy.cut_after(Direction::ToServer, bytes);
+        proxy.disconnect_after_bytes(Direction::ToServer, bytes);
         answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
     // Never answered up to the last byte, always from there on.
@@ -87,11 +91,11 @@ async fn fs_c1_cut_at_every_byte_of_a_request() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_a_reply() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let (client, proxy) = proxied(&fake).await;
     let mut answered = Vec::new();
     for bytes in 0..2 * LONGEST_FRAME {
-        proxy.cut_after(Direction::ToClient, bytes);
+        proxy.disconnect_after_bytes(Direction::ToClient, bytes);
         answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
     let whole = answered.iter().position(|ok| *ok).unwrap();
@@ -103,18 +107,18 @@ async fn fs_c1_cut_at_every_byte_of_a_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c1_cut_at_every_byte_of_the_handshake() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let (client, proxy) = proxied(&fake).await;
     client.create("/a", "").await.unwrap();
     let session = client.session_id();
     for bytes in 0..49 {
-        proxy.cut_after(Direction::ToServer, bytes);
-        fake.cut();
+        proxy.disconnect_after_bytes(Direction::ToServer, bytes);
+        fake.disconnect_all();
         // Without an outcome: a read that is repeated by hand.
         while client.exists("/a").await.is_err() {}
         proxy.heal();
-        proxy.cut_after(Direction::ToClient, bytes);
-        fake.cut();
+        proxy.disconnect_after_bytes(Direction::ToClient, bytes);
+        fake.disconnect_all();
         while client.exists("/a").await.is_err() {}
         proxy.heal();
         assert_eq!(client.session_id(), session, "after {bytes} bytes");
@@ -123,7 +127,7 @@ async fn fs_c1_cut_at_every_byte_of_the_handshake() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = through(fake.proxy())
         .session_timeout(Duration::from_secs(3))
         .connect()
@@ -131,21 +135,21 @@ async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
         .unwrap();
     let session = client.session_id();
     // Neither the request nor the pings behind it are answered.
-    fake.fault(OpCode::CREATE2, Fault::Silence);
+    fake.inject_fault(OpCode::CREATE2, Fault::NoReply);
     for _ in 0..4 {
-        fake.fault(OpCode::PING, Fault::Silence);
+        fake.inject_fault(OpCode::PING, Fault::NoReply);
     }
     let error = client.create("/a", "").send().await.unwrap_err();
     assert!(is_lost(&error), "{error}");
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
-    fake.forget_faults();
+    fake.clear_faults();
     client.create("/a", "").await.unwrap();
     assert_eq!(client.session_id(), session);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = through(fake.proxy())
         .session_timeout(Duration::from_millis(600))
         .connect()
@@ -154,8 +158,8 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
     let mut events = client.state_changes();
     assert!(events.next().await.unwrap().is_connected());
     let session = client.session_id();
-    fake.accept(false);
-    fake.cut();
+    fake.set_accepting(false);
+    fake.disconnect_all();
     until(&client, |state| {
         *state == SessionState::Suspended { session }
     })
@@ -172,7 +176,7 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
     assert_eq!(client.state(), SessionState::Lost { session });
-    fake.accept(true);
+    fake.set_accepting(true);
     let state = until(&client, SessionState::is_connected).await;
     assert_ne!(state.session_id(), Some(session));
     waits.await.unwrap().unwrap();
@@ -189,7 +193,7 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
 
 #[tokio::test(start_paused = true)]
 async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let session = client.session_id();
     fake.expire_all();
@@ -200,7 +204,7 @@ async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
     assert!(state.session_id() > Some(session));
 
     let client = through(fake.proxy())
-        .on_expiry(ExpiryPolicy::End)
+        .on_expiry(ExpiryPolicy::Close)
         .connect()
         .await
         .unwrap();
@@ -214,9 +218,9 @@ async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
 
 #[tokio::test]
 async fn fs_c13_dead_hosts_are_passed_over() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     // Ports that nobody listens on, and a name that does not exist.
-    let mut hosts = vec!["name.invalid:1".to_owned(), fake.address.to_string()];
+    let mut hosts = vec!["name.invalid:1".to_owned(), fake.addr.to_string()];
     for _ in 0..2 {
         let unused = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         hosts.push(unused.local_addr().unwrap().to_string());
@@ -230,9 +234,9 @@ async fn fs_c13_dead_hosts_are_passed_over() {
 
 #[tokio::test]
 async fn fs_c13_every_address_of_a_name_is_tried() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     // Where the name stands for more than one address, the others refuse.
-    let host = format!("localhost:{}", fake.address.port());
+    let host = format!("localhost:{}", fake.addr.port());
     for _ in 0..4 {
         let client = Client::connect(&host).await.unwrap();
         client.exists("/").await.unwrap();
@@ -241,13 +245,15 @@ async fn fs_c13_every_address_of_a_name_is_tried() {
 
 #[tokio::test]
 async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
-    let (cut_off, full) = (Fake::start().await, Fake::start().await);
+    let (cut_off, full) = (FakeServer::start().await, FakeServer::start().await);
     cut_off.read_only(true);
-    full.accept(false);
-    let hosts = format!("{},{}", cut_off.address, full.address);
+    full.set_accepting(false);
+    let hosts = format!("{},{}", cut_off.addr, full.addr);
     // Nobody is given a read-only server who did not ask for it.
     let patience = Duration::from_millis(300);
-    let strict = Client::builder(&hosts).unwrap().connect_patience(patience);
+    let strict = Client::builder(&hosts)
+        .unwrap()
+        .connection_timeout(patience);
     assert!(strict.connect().await.is_err());
     let client = Client::builder(&hosts)
         .unwrap()
@@ -265,7 +271,7 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
         }
     );
     client.exists("/").await.unwrap();
-    let unseen = (client.trusted_for(), client.safe_for());
+    let unseen = (client.healthy_for(), client.safe_for());
     assert_eq!(
         unseen,
         (Duration::ZERO, Duration::ZERO),
@@ -273,8 +279,8 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
     );
     let (_, watch) = client.exists("/a").watch().await.unwrap();
     // What took place on the other side of the cut: its first session has another number.
-    full.accept(true);
-    Client::connect(full.address.to_string()).await.unwrap();
+    full.set_accepting(true);
+    Client::connect(full.addr.to_string()).await.unwrap();
     let writing = until(
         &client,
         |state| matches!(state, SessionState::Connected { read_only, .. } if !read_only),
@@ -285,19 +291,19 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
         Some(session),
         "what it gave out is unknown here"
     );
-    assert!(!client.trusted_for().is_zero() && !client.safe_for().is_zero());
+    assert!(!client.healthy_for().is_zero() && !client.safe_for().is_zero());
     // The watch has come along.
     client.create("/a", "").await.unwrap();
     let event = tokio::time::timeout(Duration::from_secs(10), watch)
         .await
         .unwrap();
-    assert_ne!(event.kind, EventKind::End);
-    assert_eq!(full.names("/"), ["a"]);
+    assert_ne!(event.kind, EventKind::Closed);
+    assert_eq!(full.children("/"), ["a"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let timeout = Duration::from_secs(60);
     let client = through(fake.proxy())
         .session_timeout(timeout)
@@ -306,20 +312,20 @@ async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
     assert_eq!(client.safe_for(), Duration::ZERO, "no session yet");
     client.exists("/").await.unwrap();
     let connected = client.safe_for();
-    assert!(client.trusted_for() <= connected && connected <= timeout);
-    fake.accept(false);
-    fake.cut();
+    assert!(client.healthy_for() <= connected && connected <= timeout);
+    fake.set_accepting(false);
+    fake.disconnect_all();
     until(&client, |state| !state.is_connected()).await;
     let alone = client.safe_for();
     assert!(!alone.is_zero() && alone <= connected, "{alone:?}");
-    assert_eq!(client.trusted_for(), Duration::ZERO);
+    assert_eq!(client.healthy_for(), Duration::ZERO);
     // Closed, and nobody there to confirm it.
     let closing = client.clone();
     let closing = tokio::spawn(async move { closing.close().await });
     until(&client, |state| *state == SessionState::Closed).await;
     assert!(!closing.is_finished());
     assert_eq!(client.safe_for(), Duration::ZERO);
-    fake.accept(true);
+    fake.set_accepting(true);
     closing.await.unwrap().unwrap();
 }
 
@@ -334,7 +340,7 @@ async fn what_is_no_option_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_of_the_users_own_carries_a_session() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let server = fake.clone();
     let client = Client::builder("in-process:7/app")
         .unwrap()
@@ -347,24 +353,24 @@ async fn a_stream_of_the_users_own_carries_a_session() {
         .connect()
         .await
         .unwrap();
-    fake.change(|tree| tree.create("/app", "", zk_client::CreateMode::Persistent, 0))
+    fake.update_tree(|tree| tree.create("/app", "", zk_client::CreateMode::Persistent, 0))
         .unwrap();
     // Longer than the stream's own buffer, both ways.
     let data = "x".repeat(10_000);
     client.create("/a", data.clone()).await.unwrap();
-    fake.cut();
+    fake.disconnect_all();
     let node = loop {
         if let Ok(node) = client.get_data("/a").send().await {
             break node;
         }
     };
     assert_eq!(node.data, data);
-    assert_eq!(fake.names("/app"), ["a"]);
+    assert_eq!(fake.children("/app"), ["a"]);
 }
 
 #[tokio::test]
 async fn fs_c14_a_hostile_server_costs_a_connection() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hostile: [&'static [u8]; 5] = [
         b"\xff\xff\xff\xff",
@@ -382,33 +388,33 @@ async fn fs_c14_a_hostile_server_costs_a_connection() {
             let _ = socket.write_all(answer).await;
         }
     });
-    let client = Client::builder(format!("{bad},{}", fake.address)).unwrap();
+    let client = Client::builder(format!("{bad},{}", fake.addr)).unwrap();
     let client = client.seed(1).connect().await.unwrap();
     for _ in 0..8 {
-        fake.cut();
+        fake.disconnect_all();
         while client.exists("/").await.is_err() {}
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn credentials_go_out_on_every_connection_and_are_not_shown() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let builder = through(fake.proxy()).auth("digest", "bob:hunter2");
     assert!(!format!("{builder:?}").contains("hunter2"));
     let client = builder.connect().await.unwrap();
     client.add_auth("digest", "eve:hunter3").await.unwrap();
-    assert_eq!(fake.count(OpCode::AUTH), 2);
-    fake.cut();
+    assert_eq!(fake.request_count(OpCode::AUTH), 2);
+    fake.disconnect_all();
     while client.exists("/").await.is_err() {}
-    assert_eq!(fake.count(OpCode::AUTH), 4);
+    assert_eq!(fake.request_count(OpCode::AUTH), 4);
     let shown = format!("{client:?}");
     assert!(!shown.contains("hunter"), "{shown}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c15_to_connect_with_refused_credentials_fails() {
-    let fake = Fake::start().await;
-    fake.refuse(Some((OpCode::AUTH, zk_client::ErrorCode::AUTH_FAILED)));
+    let fake = FakeServer::start().await;
+    fake.set_rejected(Some((OpCode::AUTH, zk_client::ErrorCode::AUTH_FAILED)));
     for _ in 0..20 {
         let builder = through(fake.proxy());
         let error = builder.auth("digest", "a:b").connect().await.unwrap_err();

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use testkit::fake::{Fake, Fault};
-use testkit::log::{Level, Log};
+use testkit::fake::{FakeServer, Fault};
+use testkit::log::{Level, LogCapture};
 use zk_client::{Client, ErrorCode, ErrorKind, OpCode, zpath};
 
 #[tokio::test(start_paused = true)]
 async fn the_log_names_the_hosts_long_before_the_client_gives_up() {
-    let (log, _guard) = Log::at(Level::INFO);
+    let (log, _guard) = LogCapture::start(Level::INFO);
     let client = Client::builder("zk1:2181,zk2:2181")
         .unwrap()
         .connector(|host| async move {
@@ -47,9 +47,9 @@ async fn the_log_names_the_hosts_long_before_the_client_gives_up() {
 
 #[tokio::test]
 async fn fs_c15_requests_can_be_followed_and_secrets_are_not_shown() {
-    let (log, _guard) = Log::at(Level::TRACE);
-    let fake = Fake::start().await;
-    let client = Client::builder(fake.address.to_string())
+    let (log, _guard) = LogCapture::start(Level::TRACE);
+    let fake = FakeServer::start().await;
+    let client = Client::builder(fake.addr.to_string())
         .unwrap()
         .auth("digest", "bob:hunter2")
         .connect()
@@ -57,7 +57,7 @@ async fn fs_c15_requests_can_be_followed_and_secrets_are_not_shown() {
         .unwrap();
     client.add_auth("digest", "eve:hunter3").await.unwrap();
     client.create("/followed", "node-content").await.unwrap();
-    fake.fault(OpCode::SET_DATA, Fault::CutAfter);
+    fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
     let error = client
         .set_data("/followed", "other-content")
         .send()
@@ -67,14 +67,14 @@ async fn fs_c15_requests_can_be_followed_and_secrets_are_not_shown() {
     client.get_data("/followed").await.unwrap();
     let session = client.session_id();
     // A delete that nobody waits for, and that does not come about.
-    fake.refuse(Some((OpCode::DELETE, ErrorCode::THROTTLED_OP)));
+    fake.set_rejected(Some((OpCode::DELETE, ErrorCode::THROTTLED_OP)));
     client.delete_in_background(zpath!("/followed"));
-    fake.until("tried", |fake| fake.count(OpCode::DELETE) > 0)
+    fake.wait_until("tried", |fake| fake.request_count(OpCode::DELETE) > 0)
         .await;
     client.close().await.unwrap();
     let text = || log.text();
     let left = "a background delete ends with its client";
-    fake.until("the worker's end", |_| text().contains(left))
+    fake.wait_until("the worker's end", |_| text().contains(left))
         .await;
     let text = text();
     let created = text

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
-use testkit::fake::Fake;
+use testkit::fake::FakeServer;
 use zk_client::{CreateMode, ErrorKind, OpCode, SessionState};
 
 use crate::support::through;
@@ -18,7 +18,7 @@ async fn stall(pause: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let builder = through(fake.proxy()).session_timeout(TIMEOUT);
     let client = builder.connect().await.unwrap();
     client
@@ -31,7 +31,7 @@ async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
     assert!(states.next().await.unwrap().is_connected());
     let reader = client.with_session(session);
     let read = tokio::spawn(async move { reader.get_data("/lock").send().await });
-    while fake.count(OpCode::GET_DATA) == 0 {
+    while fake.request_count(OpCode::GET_DATA) == 0 {
         tokio::task::yield_now().await;
     }
     stall(TIMEOUT * 2).await;
@@ -51,18 +51,18 @@ async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
 /// A pause that a session may survive or not: nothing is lost by the client's clock, and nothing can be relied on.
 #[tokio::test(start_paused = true)]
 async fn fs_k3_after_a_shorter_pause_the_session_is_in_doubt_until_a_server_is_heard() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let builder = through(fake.proxy()).session_timeout(TIMEOUT);
     let client = builder.connect().await.unwrap();
     client.exists("/").await.unwrap();
     let session = client.session_id();
-    let left = client.trusted_for();
+    let left = client.healthy_for();
     assert!(!left.is_zero() && left <= TIMEOUT * 2 / 3, "{left:?}");
     stall(TIMEOUT * 3 / 4).await;
     // Before the session's task has had a chance to run.
-    assert_eq!(client.trusted_for(), Duration::ZERO);
+    assert_eq!(client.healthy_for(), Duration::ZERO);
     assert!(client.state().is_connected(), "not over by any clock");
     client.exists("/").await.unwrap();
     assert_eq!(client.session_id(), session, "the server had not given up");
-    assert!(!client.trusted_for().is_zero());
+    assert!(!client.healthy_for().is_zero());
 }

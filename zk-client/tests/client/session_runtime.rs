@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use testkit::fake::{Fake, Fault};
+use testkit::fake::{FakeServer, Fault};
 use testkit::proxy::Proxy;
-use testkit::wait::{PATIENCE, soon};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use zk_client::{
@@ -19,13 +19,13 @@ use zk_client::{
 };
 
 /// A server on a runtime of its own, which goes on.
-fn server() -> (Runtime, Fake) {
+fn server() -> (Runtime, FakeServer) {
     let servers = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let fake = servers.block_on(Fake::start());
+    let fake = servers.block_on(FakeServer::start());
     (servers, fake)
 }
 
@@ -44,8 +44,8 @@ fn runtimes() -> [Runtime; 2] {
 fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
     let (servers, fake) = server();
     for runtime in runtimes() {
-        let before = fake.log().len();
-        let hosts = fake.address.to_string();
+        let before = fake.requests().len();
+        let hosts = fake.addr.to_string();
         let client = runtime.block_on(async {
             let client = Client::connect(hosts).await.unwrap();
             let mine = client.create("/mine", "").mode(CreateMode::Ephemeral);
@@ -63,10 +63,10 @@ fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
             asked.push(create);
         }
         drop(runtime);
-        servers.block_on(fake.until("the goodbye", |fake| {
-            fake.log().len() == before + 4 && fake.names("/").is_empty()
+        servers.block_on(fake.wait_until("the goodbye", |fake| {
+            fake.requests().len() == before + 4 && fake.children("/").is_empty()
         }));
-        let log = fake.log().split_off(before);
+        let log = fake.requests().split_off(before);
         let ops: Vec<_> = log.iter().map(|(op, path)| (*op, path.as_str())).collect();
         assert_eq!(
             ops,
@@ -93,7 +93,7 @@ fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
 fn who_asks_a_client_whose_runtime_has_ended_is_told_so() {
     let (servers, fake) = server();
     for runtime in runtimes() {
-        let client = runtime.block_on(async { Client::connect(fake.address.to_string()).await });
+        let client = runtime.block_on(async { Client::connect(fake.addr.to_string()).await });
         let client = client.unwrap();
         drop(runtime);
         let error = servers.block_on(client.get_data("/").send()).unwrap_err();
@@ -110,22 +110,24 @@ fn who_asks_a_client_whose_runtime_has_ended_is_told_so() {
 #[test]
 fn fs_c16_a_runtime_that_stood_still_says_goodbye_too() {
     let (servers, fake) = server();
-    let (runtime, client) = abandoned(fake.address, |builder| {
+    let (runtime, client) = abandoned(fake.addr, |builder| {
         builder.session_timeout(Duration::from_secs(3))
     });
     // The connection counts as dead from then on, and is not.
-    while !client.trusted_for().is_zero() {
-        std::thread::park_timeout(client.trusted_for());
+    while !client.healthy_for().is_zero() {
+        std::thread::park_timeout(client.healthy_for());
     }
     drop(runtime);
-    servers.block_on(fake.until("the goodbye", |fake| fake.count(OpCode::CLOSE_SESSION) == 1));
+    servers.block_on(fake.wait_until("the goodbye", |fake| {
+        fake.request_count(OpCode::CLOSE_SESSION) == 1
+    }));
 }
 
 #[test]
 fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
     let (servers, fake) = server();
     for runtime in runtimes() {
-        let hosts = fake.address.to_string();
+        let hosts = fake.addr.to_string();
         let (client, mut events, once, mut stream) = runtime.block_on(async {
             let client = Client::connect(hosts).await.unwrap();
             let events = client.state_changes();
@@ -134,7 +136,7 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
             (client, events, once, stream)
         });
         // A close that nobody can answer any more.
-        fake.fault(OpCode::CLOSE_SESSION, Fault::Silence);
+        fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
         let mut closing = Box::pin(client.close());
         let polled = closing
             .as_mut()
@@ -142,7 +144,7 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
         assert!(polled.is_pending());
         drop(runtime);
         assert_eq!(client.state(), SessionState::Closed);
-        assert_eq!(client.trusted_for(), Duration::ZERO);
+        assert_eq!(client.healthy_for(), Duration::ZERO);
         assert_eq!(client.safe_for(), Duration::ZERO);
         assert!(client.session_credentials().is_none());
         servers.block_on(async {
@@ -156,8 +158,8 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
             let mut late = client.state_changes();
             assert_eq!(late.next().await, Some(SessionState::Closed));
             assert_eq!(late.next().await, None);
-            assert_eq!(once.await.kind, EventKind::End);
-            assert_eq!(stream.next().await.unwrap().kind, EventKind::End);
+            assert_eq!(once.await.kind, EventKind::Closed);
+            assert_eq!(stream.next().await.unwrap().kind, EventKind::Closed);
             assert_eq!(stream.next().await, None);
             let error = client.exists("/").await.unwrap_err();
             assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
@@ -171,7 +173,7 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
                 assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
             }
         });
-        fake.forget_faults();
+        fake.clear_faults();
     }
 }
 
@@ -211,7 +213,7 @@ impl AsyncWrite for Custom {
     }
 }
 
-fn custom(servers: &Runtime, fake: &Fake, fragile: bool) -> ClientBuilder {
+fn custom(servers: &Runtime, fake: &FakeServer, fragile: bool) -> ClientBuilder {
     let (servers, fake) = (servers.handle().clone(), fake.clone());
     Client::builder("custom").unwrap().connector(move |_| {
         let (inner, theirs) = tokio::io::duplex(4096);
@@ -225,10 +227,10 @@ fn fs_c16_a_stream_of_the_users_own_carries_the_goodbye_and_may_fail_to() {
     let (servers, fake) = server();
     for runtime in runtimes() {
         let client = runtime.block_on(custom(&servers, &fake, false).connect());
-        let before = fake.count(OpCode::CLOSE_SESSION);
+        let before = fake.request_count(OpCode::CLOSE_SESSION);
         drop(runtime);
-        servers.block_on(fake.until("the goodbye", |fake| {
-            fake.count(OpCode::CLOSE_SESSION) == before + 1
+        servers.block_on(fake.wait_until("the goodbye", |fake| {
+            fake.request_count(OpCode::CLOSE_SESSION) == before + 1
         }));
         drop(client);
     }
@@ -255,7 +257,7 @@ fn abandoned(
         // Unlike `connect`, this does not race the short timeouts that the tests set.
         let client = options(builder).start().unwrap();
         let mut states = client.state_changes();
-        soon(states.wait_for(|state| state.is_connected()))
+        with_timeout(states.wait_for(|state| state.is_connected()))
             .await
             .unwrap();
         client
@@ -293,8 +295,8 @@ fn stands_still(error: &zk_client::Error) -> Outcome {
 fn calls_do_not_wait_for_ever_for_a_runtime_that_nobody_drives() {
     let (servers, fake) = server();
     let patience = Duration::from_millis(700);
-    let (runtime, client) = abandoned(fake.address, |builder| builder.connect_patience(patience));
-    let before = fake.log();
+    let (runtime, client) = abandoned(fake.addr, |builder| builder.connection_timeout(patience));
+    let before = fake.requests();
     // From another runtime, and from none.
     let (created, added) = servers.block_on(async {
         tokio::join!(
@@ -309,12 +311,14 @@ fn calls_do_not_wait_for_ever_for_a_runtime_that_nobody_drives() {
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/b")));
     // Driven again it works as before, and does nothing of what it was said not to have done.
     runtime.block_on(client.create("/c", "").send()).unwrap();
-    assert_eq!(fake.names("/"), ["c"]);
-    assert_eq!(fake.log().len(), before.len() + 1);
+    assert_eq!(fake.children("/"), ["c"]);
+    assert_eq!(fake.requests().len(), before.len() + 1);
     // A close is not waited for either, and comes about all the same when the runtime goes on.
     let error = plain(client.close()).unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    runtime.block_on(fake.until("closed", |fake| fake.count(OpCode::CLOSE_SESSION) == 1));
+    runtime.block_on(fake.wait_until("closed", |fake| {
+        fake.request_count(OpCode::CLOSE_SESSION) == 1
+    }));
     runtime.block_on(client.close()).unwrap();
 }
 
@@ -323,17 +327,17 @@ fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
     let (servers, fake) = server();
     // The task must run every third of a second to keep this session.
     let timeout = Duration::from_secs(1);
-    let (runtime, client) = abandoned(fake.address, |builder| {
-        builder.connect_patience(timeout).session_timeout(timeout)
+    let (runtime, client) = abandoned(fake.addr, |builder| {
+        builder.connection_timeout(timeout).session_timeout(timeout)
     });
-    fake.fault(OpCode::CREATE2, Fault::Silence);
+    fake.inject_fault(OpCode::CREATE2, Fault::NoReply);
     let mut create = Box::pin(client.create("/a", "").send());
     let sent = std::future::poll_fn(|cx| {
         assert!(create.as_mut().poll(cx).is_pending());
         Poll::Ready(())
     });
     runtime.block_on(sent);
-    runtime.block_on(fake.until("sent", |fake| fake.count(OpCode::CREATE2) == 1));
+    runtime.block_on(fake.wait_until("sent", |fake| fake.request_count(OpCode::CREATE2) == 1));
     let error = servers.block_on(create).unwrap_err();
     assert_eq!(stands_still(&error), Outcome::Unknown);
     runtime.block_on(async { while client.create("/a", "").await.is_err() {} });
@@ -342,7 +346,7 @@ fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
 #[test]
 fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over() {
     let (servers, fake) = server();
-    let proxy = servers.block_on(Proxy::start(fake.address)).unwrap();
+    let proxy = servers.block_on(Proxy::start(fake.addr)).unwrap();
     let (runtime, client) = abandoned(proxy.addr(), |builder| builder);
     let session = client.session_id();
     let lost = SessionState::Lost { session };
@@ -354,15 +358,15 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
         (once, stream)
     });
     // Shorten the session only now, so that it cannot expire during the setup.
-    proxy.grant(Duration::from_millis(600));
-    proxy.cut();
-    let resumed = runtime.block_on(soon(events.wait_for(|state| state.is_connected())));
+    proxy.override_session_timeout(Duration::from_millis(600));
+    proxy.disconnect_all();
+    let resumed = runtime.block_on(with_timeout(events.wait_for(|state| state.is_connected())));
     assert_eq!(resumed.unwrap().session_id(), Some(session));
-    proxy.grant(PATIENCE);
+    proxy.override_session_timeout(WAIT_TIMEOUT);
     servers.block_on(async {
         let ends = [once.await, stream.next().await.unwrap()];
         for end in ends {
-            assert_eq!(end.kind, EventKind::End);
+            assert_eq!(end.kind, EventKind::Closed);
         }
         assert_eq!(stream.next().await, None);
         assert_eq!(events.next().await, Some(lost));
@@ -373,7 +377,7 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
     let why = client.loss_reason(session).unwrap();
     assert!(why.contains("could not run for"), "{why}");
     assert_eq!(
-        (client.trusted_for(), client.safe_for()),
+        (client.healthy_for(), client.safe_for()),
         (Duration::ZERO, Duration::ZERO)
     );
     // It is not told again, and another one follows.
@@ -390,10 +394,10 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
 #[test]
 fn a_read_is_not_repeated_for_ever_on_a_runtime_that_nobody_drives() {
     let (servers, fake) = server();
-    let (runtime, client) = abandoned(fake.address, |builder| {
-        builder.connect_patience(Duration::from_secs(1))
+    let (runtime, client) = abandoned(fake.addr, |builder| {
+        builder.connection_timeout(Duration::from_secs(1))
     });
-    fake.fault(OpCode::EXISTS, Fault::CutBefore);
+    fake.inject_fault(OpCode::EXISTS, Fault::DisconnectBefore);
     let mut read = Box::pin(client.exists("/a").send());
     let mut states = client.state_changes();
     runtime.block_on(async {
@@ -402,6 +406,6 @@ fn a_read_is_not_repeated_for_ever_on_a_runtime_that_nobody_drives() {
         states.wait_for(|state| !state.is_connected()).await;
     });
     // The connection is lost, and the read waits for its next attempt, which the runtime would have to begin.
-    let error = servers.block_on(soon(read)).unwrap_err();
+    let error = servers.block_on(with_timeout(read)).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
 }

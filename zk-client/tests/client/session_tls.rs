@@ -1,27 +1,27 @@
 //! A session on connections with TLS.
 
-use testkit::fake::Fake;
-use testkit::tls::{Certificates, TlsFront};
-use testkit::wait::soon;
+use testkit::fake::FakeServer;
+use testkit::tls::{Certificates, TlsProxy};
+use testkit::wait::with_timeout;
 use zk_client::{Client, CreateMode};
 
 #[tokio::test]
 async fn a_session_outlives_its_connections_with_tls() {
     let certificates = Certificates::generate();
-    let fake = Fake::start().await;
-    let front = TlsFront::start(&certificates, &certificates.server(), fake.address).await;
+    let fake = FakeServer::start().await;
+    let front = TlsProxy::start(&certificates, &certificates.server(), fake.addr).await;
     // The certificate is for the name, and for the address.
     for host in ["localhost", "127.0.0.1"] {
         let client = Client::builder(format!("{host}:{}", front.addr().port())).unwrap();
         let client = client.tls(certificates.client_config()).connect();
-        let client = soon(client).await.unwrap();
+        let client = with_timeout(client).await.unwrap();
         let session = client.session_id();
         let path = format!("/{host}");
         let mine = client.create(&path, vec![b'x'; 300_000]);
         mine.mode(CreateMode::Ephemeral).await.unwrap();
         for _ in 0..3 {
-            fake.cut();
-            let node = soon(client.get_data(&path).send()).await.unwrap();
+            fake.disconnect_all();
+            let node = with_timeout(client.get_data(&path).send()).await.unwrap();
             assert_eq!(node.data.len(), 300_000);
         }
         assert_eq!(client.session_id(), session);

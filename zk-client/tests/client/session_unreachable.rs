@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use testkit::fake::Fake;
+use testkit::fake::FakeServer;
 use tokio::io::DuplexStream;
 use tokio::time::Instant;
 use zk_client::retry::{Retry, RetryForever, RetryNTimes};
@@ -27,7 +27,7 @@ fn tried(error: &Error) -> &str {
 
 /// `connect` and a request both give up in time, and say `what` of `host`.
 async fn both_give_up(host: &str, what: &str) {
-    let builder = || Client::builder(host).unwrap().connect_patience(PATIENCE);
+    let builder = || Client::builder(host).unwrap().connection_timeout(PATIENCE);
     let start = Instant::now();
     let error = builder().connect().await.unwrap_err();
     let told = format!("no server within 400ms: {host}: ");
@@ -91,7 +91,7 @@ async fn fs_c5_a_server_that_says_nothing() {
     let builder = Client::builder(&host)
         .unwrap()
         .session_timeout(Duration::from_millis(100))
-        .connect_patience(PATIENCE);
+        .connection_timeout(PATIENCE);
     let error = builder.connect().await.unwrap_err();
     let tried = tried(&error);
     assert!(
@@ -151,7 +151,7 @@ async fn by_default_a_request_waits_for_fifteen_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let up = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let (server, is_up) = (fake.clone(), up.clone());
     let builder = in_memory(move |end| {
@@ -168,7 +168,7 @@ async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
         .unwrap();
     let session = client.session_id();
     up.store(false, std::sync::atomic::Ordering::SeqCst);
-    fake.cut();
+    fake.disconnect_all();
     crate::support::disconnected(&client).await;
     // More than the session's task and its lane hold.
     let start = Instant::now();
@@ -190,13 +190,13 @@ async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
     up.store(true, std::sync::atomic::Ordering::SeqCst);
     client.create("/now", "").await.unwrap();
     assert_eq!(client.session_id(), session);
-    assert_eq!(fake.names("/"), ["now"]);
-    assert_eq!(fake.count(OpCode::CREATE2), 1);
+    assert_eq!(fake.children("/"), ["now"]);
+    assert_eq!(fake.request_count(OpCode::CREATE2), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c6_requests_wait_through_the_end_of_a_session() {
-    let fake = Fake::start().await;
+    let fake = FakeServer::start().await;
     let served = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let (server, is_served) = (fake.clone(), served.clone());
     let builder = in_memory(move |end| {
@@ -208,7 +208,7 @@ async fn fs_c6_requests_wait_through_the_end_of_a_session() {
     let timeout = Duration::from_secs(6);
     let client = builder.session_timeout(timeout).connect().await.unwrap();
     served.store(false, std::sync::atomic::Ordering::SeqCst);
-    fake.cut();
+    fake.disconnect_all();
     crate::support::disconnected(&client).await;
     // The session ends first. That no server was reached is what the caller is told.
     let start = Instant::now();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::fake::Fake;
+use testkit::fake::FakeServer;
 use testkit::proxy::Proxy;
 use zk_client::retry::{BoundedExponentialBackoff, Retry};
 use zk_client::{Client, ClientBuilder};
@@ -17,12 +17,12 @@ pub(crate) fn through(proxy: Proxy) -> ClientBuilder {
 }
 
 /// Connects a client in memory.
-pub(crate) async fn connect(fake: &Fake) -> Client {
+pub(crate) async fn connect(fake: &FakeServer) -> Client {
     through(fake.proxy()).connect().await.unwrap()
 }
 
 /// A view that repeats what may be repeated, patiently.
-pub(crate) async fn retrying(fake: &Fake) -> Client {
+pub(crate) async fn retrying(fake: &FakeServer) -> Client {
     let policy =
         BoundedExponentialBackoff::new(Duration::from_millis(1), Duration::from_millis(50), 100);
     connect(fake)

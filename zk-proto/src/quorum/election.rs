@@ -9,10 +9,10 @@ use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Field, Reader};
 
 /// The longest frame that Apache ZooKeeper accepts on this port, in bytes.
-pub const MAX_NOTIFICATION: usize = 512 << 10;
+pub const MAX_NOTIFICATION_BYTES: usize = 512 << 10;
 
 /// The longest list of addresses in a greeting, in bytes.
-const MAX_ADDRESSES: usize = 2048;
+const MAX_ADDRESS_LIST_BYTES: usize = 2048;
 
 /// The number of a member, as in its file `myid`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -36,41 +36,41 @@ newtype_field!(ServerId, i64);
 pub enum ProtocolVersion {
     /// One address: what every release since 3.5 understands.
     #[default]
-    One,
+    V1,
     /// Several addresses with bars between them; only where all members have `multiAddress.enabled`.
-    Two,
+    V2,
 }
 
 impl ProtocolVersion {
-    const fn number(self) -> i64 {
+    const fn wire_value(self) -> i64 {
         match self {
-            Self::One => -65536,
-            Self::Two => -65535,
+            Self::V1 => -65536,
+            Self::V2 => -65535,
         }
     }
 }
 
 /// The first thing that whoever dials says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Greeting {
+pub struct InitialMessage {
     /// How it is written.
     pub version: ProtocolVersion,
     /// Who dials.
-    pub from: ServerId,
+    pub sid: ServerId,
     /// Where it can be dialled back: `host:port`. Empty from releases before 3.5.
     pub addresses: Vec<String>,
 }
 
-impl Greeting {
+impl InitialMessage {
     /// Appends it to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.addresses.is_empty() {
             // As releases before 3.5 do.
-            out.put_i64(self.from.0);
+            out.put_i64(self.sid.0);
             return;
         }
-        out.put_i64(self.version.number());
-        out.put_i64(self.from.0);
+        out.put_i64(self.version.wire_value());
+        out.put_i64(self.sid.0);
         let addresses = self.addresses.join("|");
         out.put_u32(addresses.len().try_into().expect("addresses are short"));
         out.put_slice(addresses.as_bytes());
@@ -91,10 +91,10 @@ impl Greeting {
         let Ok(first) = rest.try_get_i64() else {
             return Ok(None);
         };
-        let versions = [ProtocolVersion::One, ProtocolVersion::Two];
+        let versions = [ProtocolVersion::V1, ProtocolVersion::V2];
         let version = versions
             .into_iter()
-            .find(|version| version.number() == first);
+            .find(|version| version.wire_value() == first);
         let Some(version) = version else {
             if first < 0 {
                 return Err(error("version", 0, first));
@@ -102,16 +102,16 @@ impl Greeting {
             // Releases before 3.5 say who they are, and nothing else.
             buffer.advance(8);
             return Ok(Some(Self {
-                version: ProtocolVersion::One,
-                from: ServerId(first),
+                version: ProtocolVersion::V1,
+                sid: ServerId(first),
                 addresses: Vec::new(),
             }));
         };
-        let (Ok(from), Ok(length)) = (rest.try_get_i64(), rest.try_get_i32()) else {
+        let (Ok(sid), Ok(length)) = (rest.try_get_i64(), rest.try_get_i32()) else {
             return Ok(None);
         };
         let length = match usize::try_from(length) {
-            Ok(length) if (1..=MAX_ADDRESSES).contains(&length) => length,
+            Ok(length) if (1..=MAX_ADDRESS_LIST_BYTES).contains(&length) => length,
             _ => return Err(error("addresses", 16, length.into())),
         };
         let Some(addresses) = rest.get(..length) else {
@@ -124,7 +124,7 @@ impl Greeting {
         buffer.advance(20 + length);
         Ok(Some(Self {
             version,
-            from: ServerId(from),
+            sid: ServerId(sid),
             addresses,
         }))
     }
@@ -207,7 +207,7 @@ impl Notification {
         let state = reader.int("state")?;
         let known = usize::try_from(state)
             .ok()
-            .and_then(|at| PeerState::ALL.get(at));
+            .and_then(|index| PeerState::ALL.get(index));
         let state = *known.ok_or_else(|| reader.bad_value("state", state.into()))?;
         let leader = ServerId::read(&mut reader, "leader")?;
         let zxid = Zxid::read(&mut reader, "zxid")?;
@@ -242,42 +242,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greetings_are_read_however_the_bytes_come() {
-        let greeting = Greeting {
-            version: ProtocolVersion::Two,
-            from: ServerId(3),
+    fn initial_message_decodes_only_when_complete() {
+        let message = InitialMessage {
+            version: ProtocolVersion::V2,
+            sid: ServerId(3),
             addresses: vec!["10.0.0.1:3888".into(), "[::1]:3888".into()],
         };
         let mut wire = BytesMut::new();
-        greeting.encode(&mut wire);
-        for cut in 0..wire.len() {
-            let mut part = BytesMut::from(&wire[..cut]);
-            assert_eq!(Greeting::decode(&mut part), Ok(None), "{cut} bytes");
+        message.encode(&mut wire);
+        for len in 0..wire.len() {
+            let mut partial = BytesMut::from(&wire[..len]);
+            assert_eq!(
+                InitialMessage::decode(&mut partial),
+                Ok(None),
+                "{len} bytes"
+            );
         }
         wire.put_u8(7);
-        assert_eq!(Greeting::decode(&mut wire), Ok(Some(greeting)));
+        assert_eq!(InitialMessage::decode(&mut wire), Ok(Some(message)));
         assert_eq!(&wire[..], [7]);
     }
 
     #[test]
-    fn greetings_of_old_releases_and_of_strangers() {
+    fn initial_message_accepts_legacy_form_and_rejects_bad_fields() {
         let decode = |bytes: &[i64]| {
-            let bytes: Vec<_> = bytes.iter().flat_map(|part| part.to_be_bytes()).collect();
-            Greeting::decode(&mut BytesMut::from(&bytes[..]))
+            let bytes: Vec<_> = bytes.iter().flat_map(|value| value.to_be_bytes()).collect();
+            InitialMessage::decode(&mut BytesMut::from(&bytes[..]))
         };
         let old = decode(&[2]).unwrap().unwrap();
-        assert_eq!((old.from, old.addresses.len()), (ServerId(2), 0));
+        assert_eq!((old.sid, old.addresses.len()), (ServerId(2), 0));
         assert_eq!(decode(&[-7]).unwrap_err().field, "version");
         // "GET / HT" is a large number.
         assert!(decode(&[0x4745_5420_2f20_4854]).unwrap().is_some());
         for length in [0, -1, 2049] {
-            let refused = decode(&[-65536, 2, length << 32]).unwrap_err();
-            assert_eq!(refused.field, "addresses");
+            let error = decode(&[-65536, 2, length << 32]).unwrap_err();
+            assert_eq!(error.field, "addresses");
         }
     }
 
     #[test]
-    fn notifications_of_old_releases_are_read() {
+    fn legacy_notifications_decode() {
         let notification = Notification {
             state: PeerState::Leading,
             vote: Vote {

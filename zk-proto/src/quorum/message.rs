@@ -103,7 +103,7 @@ pub struct LearnerInfo {
     /// The version of its list of members; `None` from releases before 3.5.
     pub config_version: Option<i64>,
     /// Whatever it says beyond that. Apache ZooKeeper ignores it.
-    pub more: Bytes,
+    pub extension: Bytes,
 }
 
 impl LearnerInfo {
@@ -118,7 +118,7 @@ impl LearnerInfo {
                 0 => None,
                 _ => Some(reader.long("configVersion")?),
             },
-            more: reader.rest(),
+            extension: reader.rest(),
         })
     }
 
@@ -127,7 +127,7 @@ impl LearnerInfo {
         out.put_i32(self.protocol);
         if let Some(version) = self.config_version {
             out.put_i64(version);
-            out.put_slice(&self.more);
+            out.put_slice(&self.extension);
         }
     }
 }
@@ -135,85 +135,91 @@ impl LearnerInfo {
 impl QuorumMessage {
     /// Appends the packet to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
-        self.packet().encode(out);
+        self.to_packet().encode(out);
     }
 
     /// The packet that says this.
     #[must_use]
-    pub fn packet(&self) -> QuorumPacket {
+    pub fn to_packet(&self) -> QuorumPacket {
         let packet = |kind, zxid| QuorumPacket {
             kind,
             zxid,
             data: None,
             authinfo: None,
         };
-        let with = |kind, zxid, data: Bytes| QuorumPacket {
+        let with_data = |kind, zxid, data: Bytes| QuorumPacket {
             data: Some(data),
             ..packet(kind, zxid)
         };
-        let written = |kind, zxid, write: &dyn Fn(&mut BytesMut)| {
+        let with_encoded = |kind, zxid, write: &dyn Fn(&mut BytesMut)| {
             let mut data = BytesMut::new();
             write(&mut data);
-            with(kind, zxid, data.freeze())
+            with_data(kind, zxid, data.freeze())
         };
         match self {
             Self::Request(request) => QuorumPacket {
                 authinfo: request.authinfo.as_deref().map(<[Id]>::to_vec),
-                ..written(PacketKind::REQUEST, NO_ZXID, &|out| {
+                ..with_encoded(PacketKind::REQUEST, NO_ZXID, &|out| {
                     out.put_i64(request.session.0);
                     out.put_i32(request.cxid.0);
                     out.put_i32(request.op.0);
                     out.put_slice(&request.body);
                 })
             },
-            Self::Proposal(zxid, txn) => with(PacketKind::PROPOSAL, *zxid, txn.clone()),
+            Self::Proposal(zxid, txn) => with_data(PacketKind::PROPOSAL, *zxid, txn.clone()),
             Self::Ack(zxid) => packet(PacketKind::ACK, *zxid),
             Self::Commit(zxid) => packet(PacketKind::COMMIT, *zxid),
             Self::Ping(zxid) => packet(PacketKind::PING, *zxid),
             // Java needs data here, if only none.
-            Self::Pong(zxid, touched) => written(PacketKind::PING, *zxid, &|out| {
+            Self::Pong(zxid, touched) => with_encoded(PacketKind::PING, *zxid, &|out| {
                 touched.iter().for_each(|session| session.encode(out));
             }),
             Self::Revalidate(session) => {
-                written(PacketKind::REVALIDATE, NO_ZXID, &|out| session.encode(out))
+                with_encoded(PacketKind::REVALIDATE, NO_ZXID, &|out| session.encode(out))
             }
-            Self::Revalidated(session, lives) => written(PacketKind::REVALIDATE, NO_ZXID, &|out| {
-                out.put_i64(session.0);
-                out.put_u8((*lives).into());
-            }),
+            Self::Revalidated(session, is_valid) => {
+                with_encoded(PacketKind::REVALIDATE, NO_ZXID, &|out| {
+                    out.put_i64(session.0);
+                    out.put_u8((*is_valid).into());
+                })
+            }
             Self::Sync => packet(PacketKind::SYNC, Zxid(0)),
-            Self::Inform(zxid, txn) => with(PacketKind::INFORM, *zxid, txn.clone()),
+            Self::Inform(zxid, txn) => with_data(PacketKind::INFORM, *zxid, txn.clone()),
             Self::CommitAndActivate(zxid, leader) => {
-                written(PacketKind::COMMITANDACTIVATE, *zxid, &|out| {
+                with_encoded(PacketKind::COMMITANDACTIVATE, *zxid, &|out| {
                     out.put_i64(leader.0)
                 })
             }
             Self::InformAndActivate(zxid, leader, txn) => {
-                written(PacketKind::INFORMANDACTIVATE, *zxid, &|out| {
+                with_encoded(PacketKind::INFORMANDACTIVATE, *zxid, &|out| {
                     out.put_i64(leader.0);
                     out.put_slice(txn);
                 })
             }
-            Self::NewLeader(zxid, config) => with(PacketKind::NEWLEADER, *zxid, config.clone()),
+            Self::NewLeader(zxid, config) => {
+                with_data(PacketKind::NEWLEADER, *zxid, config.clone())
+            }
             Self::FollowerInfo(accepted, info) => {
-                written(PacketKind::FOLLOWERINFO, *accepted, &|out| info.write(out))
+                with_encoded(PacketKind::FOLLOWERINFO, *accepted, &|out| info.write(out))
             }
             Self::ObserverInfo(accepted, info) => {
-                written(PacketKind::OBSERVERINFO, *accepted, &|out| info.write(out))
+                with_encoded(PacketKind::OBSERVERINFO, *accepted, &|out| info.write(out))
             }
             Self::UpToDate => packet(PacketKind::UPTODATE, NO_ZXID),
             Self::Diff(zxid) => packet(PacketKind::DIFF, *zxid),
             Self::Trunc(zxid) => packet(PacketKind::TRUNC, *zxid),
             Self::Snap(zxid) => packet(PacketKind::SNAP, *zxid),
-            Self::LeaderInfo(epoch, protocol, more) => {
-                written(PacketKind::LEADERINFO, *epoch, &|out| {
+            Self::LeaderInfo(epoch, protocol, extension) => {
+                with_encoded(PacketKind::LEADERINFO, *epoch, &|out| {
                     out.put_i32(*protocol);
-                    out.put_slice(more);
+                    out.put_slice(extension);
                 })
             }
-            Self::AckEpoch(last, epoch) => written(PacketKind::ACKEPOCH, *last, &|out| {
-                out.put_i32(epoch.unwrap_or(-1));
-            }),
+            Self::AckEpoch(last_zxid, epoch) => {
+                with_encoded(PacketKind::ACKEPOCH, *last_zxid, &|out| {
+                    out.put_i32(epoch.unwrap_or(-1));
+                })
+            }
             Self::Other(packet) => packet.clone(),
         }
     }
@@ -222,7 +228,7 @@ impl QuorumMessage {
     ///
     /// # Errors
     /// When it lacks something that its kind has.
-    pub fn read(packet: &QuorumPacket) -> Result<Self, DecodeError> {
+    pub fn from_packet(packet: &QuorumPacket) -> Result<Self, DecodeError> {
         let zxid = packet.zxid;
         let data = packet.data.clone().unwrap_or_default();
         let record = packet.kind.name().unwrap_or("QuorumPacket");

@@ -10,31 +10,32 @@
 //! QuorumMessage::Commit(Zxid::new(1, 7)).encode(&mut wire);
 //!
 //! let packet = PacketDecoder::new(1024).decode(&mut wire)?.expect("it is whole");
-//! assert_eq!(QuorumMessage::read(&packet)?, QuorumMessage::Commit(Zxid::new(1, 7)));
+//! assert_eq!(QuorumMessage::from_packet(&packet)?, QuorumMessage::Commit(Zxid::new(1, 7)));
 //! # Ok::<(), zk_proto::DecodeError>(())
 //! ```
 //!
 //! | port | first | then |
 //! |---|---|---|
-//! | election | whoever dials sends a [`Greeting`] | both send a [`Notification`] in a [frame](crate::frame) for each vote |
+//! | election | whoever dials sends a [`InitialMessage`] | both send a [`Notification`] in a [frame](crate::frame) for each vote |
 //! | quorum | nothing | both send [`QuorumPacket`]s, one after the other, whose meaning is a [`QuorumMessage`] |
 //!
 //! Behind a [`Snap`](QuorumMessage::Snap) follows the image of the tree, which is no packet: the records of a snapshot file from its sessions
-//! to its last node, and [`IMAGE_END`]. An [`ImageDecoder`] finds its end. With SASL between members an [`AuthPacket`] is the first thing on either port.
+//! to its last node, and [`SNAPSHOT_SIGNATURE`]. An [`SnapshotDecoder`] finds its end. With SASL between members an [`AuthPacket`] is the first thing on either port.
 
 mod auth;
 mod election;
-mod image;
 mod message;
 mod packet;
+mod snapshot;
 
 pub use auth::{AUTH_MAGIC, AuthPacket};
 pub use election::{
-    Greeting, MAX_NOTIFICATION, Notification, PeerState, ProtocolVersion, ServerId, Vote,
+    InitialMessage, MAX_NOTIFICATION_BYTES, Notification, PeerState, ProtocolVersion, ServerId,
+    Vote,
 };
-pub use image::{ImageDecoder, ImagePart};
 pub use message::{ForwardedRequest, LearnerInfo, QuorumMessage, TouchedSession};
 pub use packet::{PacketDecoder, PacketKind, QuorumPacket};
+pub use snapshot::{SnapshotChunk, SnapshotDecoder};
 
 /// The string behind the image of a tree.
-pub const IMAGE_END: &str = "BenWasHere";
+pub const SNAPSHOT_SIGNATURE: &str = "BenWasHere";

@@ -10,7 +10,7 @@ use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Decode, Field, Reader, record};
 
 /// How many identities a packet may carry: far more than a connection has.
-const MAX_IDS: usize = 1000;
+const MAX_AUTH_IDS: usize = 1000;
 
 /// What a packet says, by its number.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -106,7 +106,7 @@ impl PacketDecoder {
     /// # Errors
     /// When a length is negative and not null, or above the limit. The connection cannot be read on then.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<QuorumPacket>, DecodeError> {
-        let Some(length) = self.length(buffer)? else {
+        let Some(length) = self.packet_length(buffer)? else {
             return Ok(None);
         };
         let packet = buffer.split_to(length).freeze();
@@ -114,28 +114,30 @@ impl PacketDecoder {
     }
 
     /// The length of the packet at the front, if it is there.
-    fn length(&self, buffer: &[u8]) -> Result<Option<usize>, DecodeError> {
+    fn packet_length(&self, buffer: &[u8]) -> Result<Option<usize>, DecodeError> {
         let mut end = 12;
-        let Some(data) = announced(buffer, end, "QuorumPacket", "data", self.max)? else {
+        let Some(data_len) = peek_length(buffer, end, "QuorumPacket", "data", self.max)? else {
             return Ok(None);
         };
-        end += 4 + data;
-        let Some(ids) = announced(buffer, end, "QuorumPacket", "authinfo", MAX_IDS)? else {
+        end += 4 + data_len;
+        let Some(id_count) = peek_length(buffer, end, "QuorumPacket", "authinfo", MAX_AUTH_IDS)?
+        else {
             return Ok(None);
         };
         end += 4;
-        for _ in 0..2 * ids {
-            let Some(text) = announced(buffer, end, "QuorumPacket", "authinfo", self.max)? else {
+        for _ in 0..2 * id_count {
+            let Some(string_len) = peek_length(buffer, end, "QuorumPacket", "authinfo", self.max)?
+            else {
                 return Ok(None);
             };
-            end += 4 + text;
+            end += 4 + string_len;
         }
         Ok((buffer.len() >= end).then_some(end))
     }
 }
 
 /// The length or count at this place, with null as 0; `None` if it is not there yet.
-pub(super) fn announced(
+pub(super) fn peek_length(
     buffer: &[u8],
     offset: usize,
     record: &'static str,
@@ -176,16 +178,16 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_found_however_the_bytes_come() {
+    fn packet_decodes_only_when_complete() {
         let mut wire = BytesMut::new();
         packet().encode(&mut wire);
         let length = wire.len();
         packet().encode(&mut wire);
         let decoder = PacketDecoder::new(9);
-        for cut in 0..length {
-            let mut part = BytesMut::from(&wire[..cut]);
-            assert_eq!(decoder.decode(&mut part), Ok(None), "{cut} bytes");
-            assert_eq!(part.len(), cut);
+        for prefix_len in 0..length {
+            let mut partial = BytesMut::from(&wire[..prefix_len]);
+            assert_eq!(decoder.decode(&mut partial), Ok(None), "{prefix_len} bytes");
+            assert_eq!(partial.len(), prefix_len);
         }
         for _ in 0..2 {
             assert_eq!(decoder.decode(&mut wire), Ok(Some(packet())));
@@ -194,29 +196,29 @@ mod tests {
     }
 
     #[test]
-    fn lengths_beyond_the_limit_are_refused_before_their_bytes_come() {
+    fn invalid_length_is_rejected_before_payload_arrives() {
         let mut wire = BytesMut::new();
         packet().encode(&mut wire);
-        let refused = PacketDecoder::new(8).decode(&mut wire).unwrap_err();
+        let error = PacketDecoder::new(8).decode(&mut wire).unwrap_err();
         assert_eq!(
-            (refused.field, refused.kind),
+            (error.field, error.kind),
             ("authinfo", DecodeErrorKind::BadValue(9))
         );
         let mut head = BytesMut::from(&wire[..12]);
         head.extend_from_slice(&(-2_i32).to_be_bytes());
-        let refused = PacketDecoder::new(8).decode(&mut head).unwrap_err();
-        assert_eq!(refused.kind, DecodeErrorKind::NegativeLength(-2));
+        let error = PacketDecoder::new(8).decode(&mut head).unwrap_err();
+        assert_eq!(error.kind, DecodeErrorKind::NegativeLength(-2));
         head.truncate(12);
         head.extend_from_slice(&(-1_i32).to_be_bytes());
         head.extend_from_slice(&i32::MAX.to_be_bytes());
-        let refused = PacketDecoder::new(usize::MAX)
+        let error = PacketDecoder::new(usize::MAX)
             .decode(&mut head)
             .unwrap_err();
-        assert_eq!(refused.kind, DecodeErrorKind::BadValue(i32::MAX.into()));
+        assert_eq!(error.kind, DecodeErrorKind::BadValue(i32::MAX.into()));
     }
 
     #[test]
-    fn kinds_have_the_names_of_the_protocol() {
+    fn packet_kind_displays_protocol_name() {
         assert_eq!(format!("{}", PacketKind::NEWLEADER), "NEWLEADER");
         assert_eq!(format!("{:?}", PacketKind(20)), "packet 20");
     }

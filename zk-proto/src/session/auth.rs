@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn auth_packet_debug_hides_secret() {
         let packet = AuthPacket {
             auth_type: 0,
             scheme: "digest".into(),

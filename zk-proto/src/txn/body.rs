@@ -14,7 +14,7 @@ use crate::jute::{
 
 record! {
     /// A new container: a create without the ephemeral flag.
-    pub struct PlainCreateTxn<'a> {
+    pub struct CreateContainerTxn<'a> {
         /// The node's final path.
         pub path: Ustring<'a>,
         /// Its data; null is kept apart from empty.
@@ -150,7 +150,7 @@ pub enum Txn<'a> {
     /// A new node, logged as type 15.
     Create2(CreateTxn<'a>),
     /// A new container.
-    CreateContainer(PlainCreateTxn<'a>),
+    CreateContainer(CreateContainerTxn<'a>),
     /// A new node with a time to live.
     CreateTtl(CreateTtlTxn<'a>),
     /// A deleted node.
@@ -196,7 +196,7 @@ impl<'a> Txn<'a> {
     /// Where a node's data stands in the encoded record; `None` without data. For whoever encoded it and will need the data
     /// again: these bytes are it.
     #[must_use]
-    pub fn data_place(&self) -> Option<Range<usize>> {
+    pub fn data_range(&self) -> Option<Range<usize>> {
         let (path, data) = match self {
             Self::Create(txn) | Self::Create2(txn) => (&txn.path, &txn.data),
             Self::CreateContainer(txn) => (&txn.path, &txn.data),
@@ -221,8 +221,8 @@ impl<'a> Txn<'a> {
             OpCode::CLOSE_SESSION => Self::CloseSession {
                 // The body may be absent, with or without a digest behind it.
                 paths: match reader.remaining() {
-                    0 | super::TxnDigest::LENGTH => close_session_without_body(reader)?,
-                    _ => paths_to_delete(reader)?.or_else(|| Some(Vec::new())),
+                    0 | super::TxnDigest::LENGTH => decode_optional_paths_to_delete(reader)?,
+                    _ => decode_paths_to_delete(reader)?.or_else(|| Some(Vec::new())),
                 },
             },
             OpCode::MULTI => Self::Multi(
@@ -261,32 +261,34 @@ impl<'a> Txn<'a> {
             .filter(|length| *length <= reader.remaining())
             .map(|length| reader.position() + length)
             .ok_or_else(|| reader.bad_value("data", i64::from(length)))?;
-        let hidden = reader.limit(end);
+        let outer_end = reader.push_limit(end);
         let txn = Self::decode_single(op, reader);
-        reader.unlimit(hidden, end);
+        reader.pop_limit(outer_end, end);
         txn
     }
 }
 
 /// What follows a closeSession without a body is nothing, or a digest. A body of exactly a digest's length is told apart
 /// by its start: a digest begins with its version (2), a list of two paths in 12 bytes would be two empty strings.
-fn close_session_without_body<'a>(
+fn decode_optional_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
     if reader.remaining() == 0 {
         return Ok(None);
     }
     let rest = reader.rest();
-    let mut ahead = Reader::new(&rest, "CloseSessionTxn");
-    if ahead.int("version")? == super::TxnDigest::VERSION {
+    let mut lookahead = Reader::new(&rest, "CloseSessionTxn");
+    if lookahead.int("version")? == super::TxnDigest::VERSION {
         return Ok(None);
     }
-    paths_to_delete(reader)
+    decode_paths_to_delete(reader)
 }
 
 /// The paths of a session's ephemeral nodes. No node's path is empty or missing; if one were let in here, a list of two
 /// such would be encoded as something that is read back as a digest.
-fn paths_to_delete<'a>(reader: &mut Reader<'a>) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
+fn decode_paths_to_delete<'a>(
+    reader: &mut Reader<'a>,
+) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
     reader.vector("paths2Delete", |reader| {
         let path = reader.ustring("paths2Delete")?;
         if path.or_empty().is_empty() {
@@ -330,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_of_the_data_holds_the_data() {
+    fn data_range_locates_data_in_encoded_txn() {
         for data in [None, Some(Bytes::new()), Some(Bytes::from_static(b"data"))] {
             let create = CreateTxn {
                 path: "/a/b".into(),
@@ -338,10 +340,10 @@ mod tests {
                 acl: Some(vec![Acl::open_unsafe()]),
                 ..CreateTxn::default()
             };
-            let container = PlainCreateTxn {
+            let container = CreateContainerTxn {
                 path: "/a/bc".into(),
                 data: data.clone(),
-                ..PlainCreateTxn::default()
+                ..CreateContainerTxn::default()
             };
             let ttl = CreateTtlTxn {
                 path: "/".into(),
@@ -363,11 +365,11 @@ mod tests {
             ] {
                 let mut out = BytesMut::new();
                 txn.encode(&mut out);
-                let place = txn.data_place();
-                assert_eq!(place.map(|place| &out[place]), data.as_deref(), "{txn:?}");
+                let range = txn.data_range();
+                assert_eq!(range.map(|range| &out[range]), data.as_deref(), "{txn:?}");
             }
         }
         let delete = DeleteTxn { path: "/a".into() };
-        assert_eq!(Txn::Delete(delete).data_place(), None);
+        assert_eq!(Txn::Delete(delete).data_range(), None);
     }
 }

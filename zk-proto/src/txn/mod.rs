@@ -9,7 +9,7 @@ mod header;
 mod snapshot;
 
 pub use body::{
-    CheckTxn, CreateTtlTxn, CreateTxn, DeleteTxn, PlainCreateTxn, SetAclTxn, SetDataTxn, Txn,
+    CheckTxn, CreateContainerTxn, CreateTtlTxn, CreateTxn, DeleteTxn, SetAclTxn, SetDataTxn, Txn,
 };
 pub use header::{FileHeader, TxnDigest, TxnHeader};
 pub use snapshot::{AclEntry, NodeEntry, SessionEntry, SnapshotDigest};

@@ -34,18 +34,18 @@ fn expect(name: &str, decoded: &Value, fields: Value) {
 }
 
 fn greeting(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
-    let greeting = Greeting::decode(&mut BytesMut::from(&frame[..]))
+    let greeting = InitialMessage::decode(&mut BytesMut::from(&frame[..]))
         .unwrap()
         .unwrap();
     let protocol = match greeting.version {
-        ProtocolVersion::One => -65536,
-        ProtocolVersion::Two => -65535,
+        ProtocolVersion::V1 => -65536,
+        ProtocolVersion::V2 => -65535,
     };
     let addresses = greeting.addresses.join("|");
     expect(
         name,
         decoded,
-        json!({ "protocol": protocol, "sid": greeting.from.0, "addr": addresses }),
+        json!({ "protocol": protocol, "sid": greeting.sid.0, "addr": addresses }),
     );
     let mut again = BytesMut::new();
     greeting.encode(&mut again);
@@ -53,7 +53,7 @@ fn greeting(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
 }
 
 fn notification(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
-    let decoder = FrameDecoder::new(MAX_NOTIFICATION);
+    let decoder = FrameDecoder::new(MAX_NOTIFICATION_BYTES);
     let content = decoder
         .decode(&mut BytesMut::from(&frame[..]))
         .unwrap()
@@ -95,7 +95,7 @@ fn packet(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
         .unwrap();
     assert!(stream.is_empty(), "{name}");
     expect(name, decoded, json!({ "type": packet.kind.name() }));
-    let message = QuorumMessage::read(&packet).unwrap();
+    let message = QuorumMessage::from_packet(&packet).unwrap();
     match &message {
         QuorumMessage::Request(request) => expect(
             name,
@@ -185,7 +185,7 @@ fn image(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
         NodeEntry::decode(&mut reader).unwrap().encode(&mut again);
         nodes += 1;
     }
-    for expected in ["/", IMAGE_END] {
+    for expected in ["/", SNAPSHOT_SIGNATURE] {
         assert_eq!(reader.ustring("end").unwrap().as_str(), Some(expected));
         put_ustring(&mut again, Some(expected));
     }
@@ -206,7 +206,7 @@ fn images_are_found_in_a_stream() {
         images += 1;
         let image = unhex(frame["hex"].as_str().unwrap());
         for step in [1, 7, 100, image.len() + 3] {
-            let (mut decoder, mut wire) = (ImageDecoder::default(), BytesMut::new());
+            let (mut decoder, mut wire) = (SnapshotDecoder::default(), BytesMut::new());
             let (mut records, mut ends) = (BytesMut::new(), 0);
             for bytes in [&image[..], b"end"].concat().chunks(step) {
                 wire.extend_from_slice(bytes);
@@ -214,8 +214,8 @@ fn images_are_found_in_a_stream() {
                     && let Some(part) = decoder.decode(&mut wire).unwrap()
                 {
                     match part {
-                        ImagePart::Records(part) => records.extend_from_slice(&part),
-                        ImagePart::End => ends += 1,
+                        SnapshotChunk::Records(part) => records.extend_from_slice(&part),
+                        SnapshotChunk::End => ends += 1,
                     }
                 }
             }
@@ -235,7 +235,7 @@ fn what_is_no_image_is_refused() {
         b"\0\0\0\0\0\0\0\0\0\0\0\x01/\0\0\0\x0b",
     ] {
         let mut wire = BytesMut::from(wire);
-        let mut decoder = ImageDecoder::default();
+        let mut decoder = SnapshotDecoder::default();
         let refused = (0..5).any(|_| decoder.decode(&mut wire).is_err());
         assert!(refused, "{wire:?}");
     }
@@ -277,18 +277,21 @@ fn packets_of_later_protocols_are_kept() {
         data: Some(Bytes::from_static(b"later")),
         authinfo: None,
     };
-    let message = QuorumMessage::read(&packet).unwrap();
+    let message = QuorumMessage::from_packet(&packet).unwrap();
     assert_eq!(message, QuorumMessage::Other(packet.clone()));
-    assert_eq!(message.packet(), packet);
+    assert_eq!(message.to_packet(), packet);
     // Java ignores what a later release says behind the known fields, and so does this crate.
     let info = LearnerInfo {
         id: ServerId(7),
         protocol: 0x1_0001,
         config_version: Some(0),
-        more: Bytes::from_static(b"more"),
+        extension: Bytes::from_static(b"more"),
     };
     let message = QuorumMessage::FollowerInfo(Zxid::new(3, 0), info);
-    assert_eq!(QuorumMessage::read(&message.packet()), Ok(message));
+    assert_eq!(
+        QuorumMessage::from_packet(&message.to_packet()),
+        Ok(message)
+    );
 }
 
 #[test]
@@ -309,7 +312,7 @@ fn packets_that_lack_something_are_refused() {
             data: Some(vec![0; length].into()),
             authinfo: None,
         };
-        assert!(QuorumMessage::read(&packet).is_err(), "{kind}");
+        assert!(QuorumMessage::from_packet(&packet).is_err(), "{kind}");
     }
     assert_eq!(OpCode::CREATE.0, 1);
 }

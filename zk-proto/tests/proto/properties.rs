@@ -237,7 +237,7 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
         )
     };
     let plain = (ustring(), buffer(), acls(), any::<i32>()).prop_map(
-        |(path, data, acl, parent_cversion)| PlainCreateTxn {
+        |(path, data, acl, parent_cversion)| CreateContainerTxn {
             path,
             data,
             acl,

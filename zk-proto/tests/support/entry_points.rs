@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::OpCode;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode, Encode, Reader};
-use zk_proto::quorum::{Greeting, Notification, PacketDecoder, QuorumMessage};
+use zk_proto::quorum::{InitialMessage, Notification, PacketDecoder, QuorumMessage};
 use zk_proto::session::{
     ConnectRequest, ConnectResponse, ReplyHeader, Request, RequestHeader, Response, WatcherEvent,
 };
@@ -138,21 +138,21 @@ pub(crate) fn quorum(data: &[u8]) {
     let decoder = PacketDecoder::new(1 << 16);
     let mut stream = BytesMut::from(data);
     while let Ok(Some(packet)) = decoder.decode(&mut stream) {
-        if let Ok(message) = QuorumMessage::read(&packet) {
+        if let Ok(message) = QuorumMessage::from_packet(&packet) {
             let mut again = BytesMut::new();
             message.encode(&mut again);
             let packet = decoder.decode(&mut again).unwrap().unwrap();
-            assert_eq!(message, QuorumMessage::read(&packet).unwrap());
+            assert_eq!(message, QuorumMessage::from_packet(&packet).unwrap());
         }
     }
 }
 
 /// What a member says on the election port: first who it is, then its votes.
 pub(crate) fn election(data: &[u8]) {
-    if let Ok(Some(greeting)) = Greeting::decode(&mut BytesMut::from(data)) {
+    if let Ok(Some(greeting)) = InitialMessage::decode(&mut BytesMut::from(data)) {
         let mut again = BytesMut::new();
         greeting.encode(&mut again);
-        assert_eq!(Some(greeting), Greeting::decode(&mut again).unwrap());
+        assert_eq!(Some(greeting), InitialMessage::decode(&mut again).unwrap());
     }
     if let Ok(vote) = Notification::decode(&Bytes::copy_from_slice(data)) {
         let mut again = BytesMut::new();

@@ -6,10 +6,10 @@ use tokio::sync::Notify;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::Connection;
-use crate::kit::patience::Patience;
-use crate::kit::until;
-use crate::kit::views::{asking, patient};
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::wait_until;
 
 /// Holds clients up for as long as it is set. It uses the same node as Curator's `DistributedBarrier`.
 ///
@@ -45,10 +45,10 @@ impl DistributedBarrier {
     /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
-        let checked = ZPathBuf::new(&*path);
+        let parsed = ZPathBuf::new(&*path);
         Ok(Self {
             client: client.clone(),
-            path: checked.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
+            path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
         })
     }
 
@@ -71,10 +71,10 @@ impl DistributedBarrier {
     /// *Unknown outcome*: it may be set.
     #[doc(alias = "setBarrier")]
     pub async fn set(&self) -> Result<(), Error> {
-        let client = asking(&self.client);
+        let client = with_bounded_retry(&self.client);
         let create = client.create(self.path(), client.default_data());
         match create.with_container_parents().idempotent().send().await {
-            Err(error) if !error.is_node_exists() => Err(Error::failed(self.path(), error)),
+            Err(error) if !error.is_node_exists() => Err(Error::from_client(self.path(), error)),
             _ => Ok(()),
         }
     }
@@ -93,9 +93,9 @@ impl DistributedBarrier {
     /// *Unknown outcome*: it may be removed.
     #[doc(alias = "removeBarrier")]
     pub async fn remove(&self) -> Result<(), Error> {
-        let client = asking(&self.client);
+        let client = with_bounded_retry(&self.client);
         let removed = client.delete(self.path()).idempotent().send().await;
-        removed.map_err(|error| Error::failed(self.path(), error))
+        removed.map_err(|error| Error::from_client(self.path(), error))
     }
 
     /// Waits until it is not set, through lost connections and sessions.
@@ -109,7 +109,7 @@ impl DistributedBarrier {
     /// Safe.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
-        self.wait_with(&Patience::default()).await.map(drop)
+        self.wait_with(&WaitTimeout::default()).await.map(drop)
     }
 
     /// The same for a limited time; false if it is still set then, or if no server says otherwise.
@@ -121,31 +121,33 @@ impl DistributedBarrier {
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn wait_timeout(&self, limit: Duration) -> Result<bool, Error> {
-        self.wait_with(&Patience::of(limit)).await
+    pub async fn wait_timeout(&self, timeout: Duration) -> Result<bool, Error> {
+        self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn wait_with(&self, patience: &Patience) -> Result<bool, Error> {
-        let client = patient(&self.client);
+    async fn wait_with(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
+        let client = with_unlimited_retry(&self.client);
         // The limit is for the barrier, not for the first answer.
         let is_set = Notify::new();
-        let removed = until::node(&client, self.path(), |node| {
+        let removed = wait_until::node(&client, self.path(), |node| {
             is_set.notify_one();
             node.is_none().then_some(true)
         });
-        let too_late = async {
+        let timed_out = async {
             is_set.notified().await;
-            patience.over().await;
+            deadline.expired().await;
         };
-        let waits = async {
+        let wait = async {
             tokio::select! {
                 biased;
                 removed = removed => removed,
-                () = too_late => Ok(false),
+                () = timed_out => Ok(false),
             }
         };
-        let removed = patience.limit(Connection::new(&self.client), waits).await;
+        let removed = deadline
+            .run(ConnectionMonitor::new(&self.client), wait)
+            .await;
         let removed = removed.unwrap_or(Ok(false));
-        removed.map_err(|setback| Error::setback(self.path(), setback))
+        removed.map_err(|error| Error::from_attempt(self.path(), error))
     }
 }

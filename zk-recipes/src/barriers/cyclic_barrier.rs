@@ -10,19 +10,21 @@ use zk_client::{Client, CreateMode, IntoPath, Outcome};
 use zk_proto::{Stat, ZPath, ZPathBuf};
 
 use super::cyclic_member::CyclicMember;
-use super::cyclic_rules::{Joining, Progress, Terms, arrived, is_member, place};
-use super::{NO_MEMBERS, may_pass, settled};
+use super::cyclic_rules::{
+    BarrierConfig, JoinDecision, Progress, arrived_member, is_member, member_index,
+};
+use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::Connection;
-use crate::kit::listing::{child, read};
-use crate::kit::node::OwnNode;
-use crate::kit::patience::Patience;
-use crate::kit::setback::Setback;
-use crate::kit::until;
-use crate::kit::views::{asking, patient};
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::{child_path, read_children};
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::node::OwnedNode;
+use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::wait_until;
 use crate::participant::Participant;
 
-const MEMBERS: &str = "members";
+const MEMBERS_NODE: &str = "members";
 
 /// Lets a fixed number of members wait for each other, generation after generation, as `std::sync::Barrier` does for threads.
 ///
@@ -53,9 +55,9 @@ const MEMBERS: &str = "members";
 /// when it is lost is for you to choose:
 ///
 /// * They wait for a replacement. This is the default: whoever joins next takes the place, and has to arrive in the same generation. Members
-///   beyond the number wait in `join` for that, as spares.
+///   beyond the number wait in `multi` for that, as spares.
 /// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss) the generation is *broken*: everybody's [`wait`](CyclicMember::wait) returns
-///   an error of the kind [`Broken`](ErrorKind::Broken), whether it waits already or arrives later. So all know that the step has to be done
+///   an error of the kind [`BarrierBroken`](ErrorKind::BarrierBroken), whether it waits already or arrives later. So all know that the step has to be done
 ///   again. The next `wait` is for the next generation, which needs a replacement, too.
 ///
 /// A `wait` that is given up (a time-out, a future that is dropped) takes nothing away from the others but this arrival: they go on waiting,
@@ -74,8 +76,8 @@ pub struct CyclicBarrier {
     client: Client,
     path: ZPathBuf,
     /// Below which each member has a node.
-    pub(super) members: ZPathBuf,
-    pub(super) terms: Terms,
+    pub(super) members_path: ZPathBuf,
+    pub(super) config: BarrierConfig,
 }
 
 /// Describes a [`CyclicBarrier`]. From [`CyclicBarrier::builder`].
@@ -100,37 +102,37 @@ impl CyclicBarrierBuilder {
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`BadMembers`](ErrorKind::BadMembers): there are to be none.
+    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`InvalidArgument`](ErrorKind::InvalidArgument): there are to be none.
     pub fn build(self) -> Result<CyclicBarrier, Error> {
-        let refused = |kind| Error::new(&*self.path, kind);
+        let invalid = |kind| Error::new(&*self.path, kind);
         let path = ZPathBuf::new(&*self.path);
-        let path = path.map_err(|error| refused(ErrorKind::BadPath(error)))?;
-        let members = ZPathBuf::new(child(path.as_path(), MEMBERS));
+        let path = path.map_err(|error| invalid(ErrorKind::BadPath(error)))?;
+        let members_path = ZPathBuf::new(child_path(path.as_path(), MEMBERS_NODE));
         if self.members == 0 {
-            return Err(refused(ErrorKind::BadMembers(NO_MEMBERS)));
+            return Err(invalid(ErrorKind::InvalidArgument(NO_MEMBERS_MESSAGE)));
         }
         Ok(CyclicBarrier {
-            client: patient(&self.client),
-            members: members.map_err(|error| refused(ErrorKind::BadPath(error)))?,
+            client: with_unlimited_retry(&self.client),
+            members_path: members_path.map_err(|error| invalid(ErrorKind::BadPath(error)))?,
             path,
-            terms: Terms {
+            config: BarrierConfig {
                 members: usize::try_from(self.members).unwrap_or(usize::MAX),
                 break_on_loss: self.break_on_loss,
-                complete: false,
+                was_full: false,
             },
         })
     }
 }
 
 /// Why something does not go on: what can happen to every recipe, or an answer for the user.
-pub(super) enum Failure {
-    Setback(Setback),
-    Refused(ErrorKind),
+pub(super) enum BarrierError {
+    Attempt(AttemptError),
+    Rejected(ErrorKind),
 }
 
-impl<E: Into<Setback>> From<E> for Failure {
+impl<E: Into<AttemptError>> From<E> for BarrierError {
     fn from(error: E) -> Self {
-        Self::Setback(error.into())
+        Self::Attempt(error.into())
     }
 }
 
@@ -167,9 +169,9 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// * [`OtherTerms`](ErrorKind::OtherTerms): the members who are there want another number of members, or something else when one is
+    /// * [`BarrierConfigMismatch`](ErrorKind::BarrierConfigMismatch): the members who are there want another number of members, or something else when one is
     ///   lost.
-    /// * [`InTheWay`](ErrorKind::InTheWay): the node at the path holds something else.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): the node at the path holds something else.
     /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
@@ -177,7 +179,7 @@ impl CyclicBarrier {
     /// Safe: a place that was taken already is given back in the background.
     pub async fn join(&self) -> Result<CyclicMember, Error> {
         loop {
-            if let Some(member) = self.join_with(&Patience::default()).await? {
+            if let Some(member) = self.join_with(&WaitTimeout::default()).await? {
                 return Ok(member);
             }
         }
@@ -192,41 +194,49 @@ impl CyclicBarrier {
     /// # Cancellation
     ///
     /// As [`join`](Self::join).
-    pub async fn join_timeout(&self, limit: Duration) -> Result<Option<CyclicMember>, Error> {
-        self.join_with(&Patience::of(limit)).await
+    pub async fn join_timeout(&self, timeout: Duration) -> Result<Option<CyclicMember>, Error> {
+        self.join_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn join_with(&self, patience: &Patience) -> Result<Option<CyclicMember>, Error> {
+    async fn join_with(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, Error> {
         let joining = async {
             loop {
-                match self.attempt(patience).await {
-                    Err(Failure::Setback(Setback::SessionEnded | Setback::NodeGone)) => {}
-                    Err(Failure::Setback(setback)) if may_pass(&self.client, &setback).await => {}
+                match self.try_join(deadline).await {
+                    Err(BarrierError::Attempt(
+                        AttemptError::SessionEnded | AttemptError::NodeGone,
+                    )) => {}
+                    Err(BarrierError::Attempt(error))
+                        if should_retry(&self.client, &error).await => {}
                     joined => return joined,
                 }
             }
         };
-        let joined = patience.limit(Connection::new(&self.client), joining);
-        joined.await.unwrap_or(Ok(None)).map_err(|e| self.error(e))
+        let joined = deadline.run(ConnectionMonitor::new(&self.client), joining);
+        joined
+            .await
+            .unwrap_or(Ok(None))
+            .map_err(|e| self.to_error(e))
     }
 
-    pub(super) fn error(&self, failure: Failure) -> Error {
-        match failure {
-            Failure::Setback(setback) => Error::setback(self.path(), setback),
-            Failure::Refused(kind) => Error::new(self.path().as_str(), kind),
+    pub(super) fn to_error(&self, error: BarrierError) -> Error {
+        match error {
+            BarrierError::Attempt(error) => Error::from_attempt(self.path(), error),
+            BarrierError::Rejected(kind) => Error::new(self.path().as_str(), kind),
         }
     }
 
     /// Joins in one session.
-    async fn attempt(&self, patience: &Patience) -> Result<Option<CyclicMember>, Failure> {
-        let mut connection = Connection::new(&self.client);
-        let Some(session) = connection.usable().await.session() else {
-            return Err(Setback::Closed.into());
+    async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, BarrierError> {
+        let mut connection = ConnectionMonitor::new(&self.client);
+        let Some(session) = connection.wait_connected().await.session() else {
+            return Err(AttemptError::Closed.into());
         };
         let client = self.client.with_session(session);
         loop {
-            let Some((found, stat, names)) = self.list(&client).await? else {
-                let create = client.create(&self.members, "").mode(CreateMode::Container);
+            let Some((existing, stat, names)) = self.read_members(&client).await? else {
+                let create = client
+                    .create(&self.members_path, "")
+                    .mode(CreateMode::Container);
                 match create.with_container_parents().idempotent().send().await {
                     Err(error) if !error.is_node_exists() => return Err(error.into()),
                     _ => continue,
@@ -238,70 +248,77 @@ impl CyclicBarrier {
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(error.into()),
             };
-            let at = progress.stat.version;
-            let mut progress = parsed(Progress::parse(&progress.data))?;
-            let (place, terms, breaks) = match self.terms.join(found, &names) {
-                Joining::Take {
-                    place,
-                    terms,
-                    breaks,
-                } => (place, terms, breaks),
-                Joining::Refused(theirs) => {
-                    return Err(Failure::Refused(ErrorKind::OtherTerms {
-                        members: theirs.members,
-                        break_on_loss: theirs.break_on_loss,
+            let progress_version = progress.stat.version;
+            let mut progress = require_valid(Progress::parse(&progress.data))?;
+            let (index, config, breaks_generation) = match self.config.decide_join(existing, &names)
+            {
+                JoinDecision::Join {
+                    index,
+                    config,
+                    breaks_generation,
+                } => (index, config, breaks_generation),
+                JoinDecision::ConfigMismatch(other) => {
+                    return Err(BarrierError::Rejected(ErrorKind::BarrierConfigMismatch {
+                        members: other.members,
+                        break_on_loss: other.break_on_loss,
                     }));
                 }
-                Joining::Full => {
-                    let count = self.terms.members;
-                    let free = until::children(&client, self.members.as_path(), |names| {
-                        let members = names.iter().filter(|name| is_member(name));
-                        (members.count() < count).then_some(())
-                    });
+                JoinDecision::Full => {
+                    let count = self.config.members;
+                    let vacancy =
+                        wait_until::children(&client, self.members_path.as_path(), |names| {
+                            let members = names.iter().filter(|name| is_member(name));
+                            (members.count() < count).then_some(())
+                        });
                     tokio::select! {
                         biased;
-                        free = free => free?,
-                        () = patience.over() => return Ok(None),
+                        vacancy = vacancy => vacancy?,
+                        () = deadline.expired() => return Ok(None),
                     }
                     continue;
                 }
             };
-            let name = format!("{place}-{}", random_id());
-            let node = self.members.as_path();
-            let node = OwnNode::planned(&client, child(node, &name), session);
-            let mut join = client.multi();
+            let name = format!("{index}-{}", random_id());
+            let node = self.members_path.as_path();
+            let node = OwnedNode::planned(&client, child_path(node, &name), session);
+            let mut multi = client.multi();
             // The version alone would also match a list that was deleted and created again.
             if stat.num_children == 0 {
                 // Only a delete can check that a node has no children.
-                join.delete(&self.members).version(stat.version);
-                let list = join.create(&self.members, terms.to_string());
-                list.mode(CreateMode::Container);
+                multi.delete(&self.members_path).version(stat.version);
+                let create = multi.create(&self.members_path, config.to_string());
+                create.mode(CreateMode::Container);
             } else {
                 if let Some(member) = names.first() {
-                    join.check(child(self.members.as_path(), member));
+                    multi.check(child_path(self.members_path.as_path(), member));
                 }
-                join.set_data(&self.members, terms.to_string())
+                multi
+                    .set_data(&self.members_path, config.to_string())
                     .version(stat.version);
             }
-            if breaks {
-                progress = progress.skip();
-                let _ = join.set_data(self.path(), progress.to_string()).version(at);
+            if breaks_generation {
+                progress = progress.after_break();
+                let _ = multi
+                    .set_data(self.path(), progress.to_string())
+                    .version(progress_version);
             } else {
                 // The server may have deleted both nodes since, and others begun with generation 0.
-                let _ = join.check(self.path()).version(at);
+                let _ = multi.check(self.path()).version(progress_version);
             }
-            let _ = join
+            let _ = multi
                 .create(node.path(), client.default_data())
                 .mode(CreateMode::Ephemeral);
-            let joined = join.commit().await;
-            let refused = joined.as_ref().err().map(|e| e.error().outcome());
-            if !settled(&client, joined).await? {
-                if refused == Some(Outcome::NotDone) {
-                    node.forget();
+            let joined = multi.commit().await;
+            let outcome = joined.as_ref().err().map(|e| e.error().outcome());
+            if !check_committed(&client, joined).await? {
+                if outcome == Some(Outcome::NotDone) {
+                    node.mark_gone();
                     continue;
                 }
                 // The answer was lost.
-                Connection::new(&client).sync(&client, node.path()).await?;
+                ConnectionMonitor::new(&client)
+                    .sync(&client, node.path())
+                    .await?;
                 if client.exists(node.path()).send().await?.is_none() {
                     continue;
                 }
@@ -313,65 +330,74 @@ impl CyclicBarrier {
 
     /// The terms, the metadata of their node, and the names of the members, who may have become
     /// fewer since; `None` if there is no list.
-    pub(super) async fn list(&self, client: &Client) -> Result<Option<Listed>, Failure> {
+    pub(super) async fn read_members(
+        &self,
+        client: &Client,
+    ) -> Result<Option<MemberList>, BarrierError> {
         let mut reads = client.multi_read();
-        let terms = reads.get_data(&self.members);
-        let names = reads.get_children(&self.members);
+        let config_node = reads.get_data(&self.members_path);
+        let names = reads.get_children(&self.members_path);
         let results = reads.commit().await?;
-        match (results.get(terms), results.get(names)) {
-            (Ok(terms), Ok(names)) => {
-                let found = parsed(Terms::parse(&terms.data))?;
+        match (results.get(config_node), results.get(names)) {
+            (Ok(config_node), Ok(names)) => {
+                let existing = require_valid(BarrierConfig::parse(&config_node.data))?;
                 let members = names.iter().filter(|name| is_member(name));
-                Ok(Some((found, terms.stat, members.cloned().collect())))
+                Ok(Some((
+                    existing,
+                    config_node.stat,
+                    members.cloned().collect(),
+                )))
             }
             (Err(error), _) | (_, Err(error)) if error.is_no_node() => Ok(None),
             (Err(error), _) | (_, Err(error)) => Err(error.into()),
         }
     }
 
-    /// All members, by their places. The others wait for those who [hold](Participant::holds): these have not arrived yet.
+    /// All members, by their places. The others wait for those who [hold](Participant::is_holder): these have not arrived yet.
     ///
     /// # Errors
     ///
-    /// [`InTheWay`](ErrorKind::InTheWay); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// [`NodeKindConflict`](ErrorKind::NodeKindConflict); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
     ///
     /// Safe.
     pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
-        self.read_participants().await.map_err(|e| self.error(e))
+        self.read_participants().await.map_err(|e| self.to_error(e))
     }
 
-    async fn read_participants(&self) -> Result<Vec<Participant>, Failure> {
-        let client = asking(&self.client);
+    async fn read_participants(&self) -> Result<Vec<Participant>, BarrierError> {
+        let client = with_bounded_retry(&self.client);
         let mut reads = client.multi_read();
         let (progress, arrivals) = (reads.get_data(self.path()), reads.get_children(self.path()));
         let results = reads.commit().await?;
         let (progress, arrivals) = match (results.get(progress), results.get(arrivals)) {
-            (Ok(progress), Ok(arrivals)) => (parsed(Progress::parse(&progress.data))?, arrivals),
+            (Ok(progress), Ok(arrivals)) => {
+                (require_valid(Progress::parse(&progress.data))?, arrivals)
+            }
             (Err(error), _) | (_, Err(error)) if error.is_no_node() => return Ok(Vec::new()),
             (Err(error), _) | (_, Err(error)) => return Err(error.into()),
         };
-        let mut members = read(&client, self.members.as_path()).await?;
+        let mut members = read_children(&client, self.members_path.as_path()).await?;
         members.retain(|name, _| is_member(name));
         let has_arrived = |member: &str| {
             let mut arrivals = arrivals.iter();
-            arrivals.any(|name| arrived(name, progress.generation) == Some(member))
+            arrivals.any(|name| arrived_member(name, progress.generation) == Some(member))
         };
         let path = |name: &str| {
-            let path = child(self.members.as_path(), name);
+            let path = child_path(self.members_path.as_path(), name);
             ZPathBuf::new(path).expect("a server named it")
         };
         let last = members.keys().rfind(|name| !has_arrived(name));
-        let awaited = last.map_or_else(|| self.members.clone(), |last| path(last));
+        let awaited = last.map_or_else(|| self.members_path.clone(), |last| path(last));
         let mut participants: Vec<_> = members
             .iter()
             .filter_map(|(name, member)| {
                 let waits_for = has_arrived(name).then(|| awaited.clone());
-                let (place, data) = (place(name)?, member.data.clone());
+                let (index, data) = (member_index(name)?, member.data.clone());
                 Some(Participant::new(
                     path(name),
-                    place,
+                    index,
                     waits_for,
                     data,
                     &member.stat,
@@ -384,8 +410,10 @@ impl CyclicBarrier {
 }
 
 /// The terms, the metadata of their node, and the names of the members.
-pub(super) type Listed = (Option<Terms>, Stat, Vec<String>);
+pub(super) type MemberList = (Option<BarrierConfig>, Stat, Vec<String>);
 
-pub(super) fn parsed<T>(data: Option<T>) -> Result<T, Failure> {
-    data.ok_or(Failure::Refused(ErrorKind::InTheWay { ephemeral: false }))
+pub(super) fn require_valid<T>(data: Option<T>) -> Result<T, BarrierError> {
+    data.ok_or(BarrierError::Rejected(ErrorKind::NodeKindConflict {
+        ephemeral: false,
+    }))
 }

@@ -10,15 +10,18 @@ use std::time::Duration;
 
 use zk_client::{Client, CreateMode, Error as ClientError, OneshotWatch};
 
-use super::cyclic_barrier::{CyclicBarrier, Failure, parsed};
-use super::cyclic_rules::{Ended, Progress, Terms, all_arrived, arrival, is_member, place};
-use super::settled;
+use super::check_committed;
+use super::cyclic_barrier::{BarrierError, CyclicBarrier, require_valid};
+use super::cyclic_rules::{
+    BarrierConfig, GenerationOutcome, Progress, arrival_name, arrivals_if_complete, is_member,
+    member_index,
+};
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::Connection;
-use crate::kit::listing::child;
-use crate::kit::node::OwnNode;
-use crate::kit::patience::Patience;
-use crate::kit::setback::Setback;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::child_path;
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::node::OwnedNode;
+use crate::kit::wait_timeout::WaitTimeout;
 
 /// A generation that all members have passed. From [`CyclicMember::wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +40,8 @@ pub struct CyclicMember {
     barrier: CyclicBarrier,
     /// Works in the session of the node only.
     client: Client,
-    connection: Connection,
-    node: OwnNode,
+    connection: ConnectionMonitor,
+    node: OwnedNode,
     /// The generation that this member passes next.
     generation: u64,
     /// How many arrivals of this member there were in it.
@@ -50,11 +53,11 @@ impl CyclicMember {
     pub(super) fn new(
         barrier: CyclicBarrier,
         client: Client,
-        node: OwnNode,
+        node: OwnedNode,
         generation: u64,
     ) -> Self {
         Self {
-            connection: Connection::new(&client),
+            connection: ConnectionMonitor::new(&client),
             barrier,
             client,
             node,
@@ -64,8 +67,8 @@ impl CyclicMember {
     }
 
     /// The number of this member's place, from 0 up to the number of members. A replacement has that of the member that was lost.
-    pub fn place(&self) -> usize {
-        place(self.node.name()).expect("it was put into the name")
+    pub fn index(&self) -> usize {
+        member_index(self.node.name()).expect("it was put into the name")
     }
 
     /// The generation that this member waits for next.
@@ -77,11 +80,11 @@ impl CyclicMember {
     ///
     /// # Errors
     ///
-    /// * [`Broken`](ErrorKind::Broken), with [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss): a member was lost before all had arrived.
+    /// * [`BarrierBroken`](ErrorKind::BarrierBroken), with [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss): a member was lost before all had arrived.
     ///   This member goes on with the next generation.
     /// * [`Lost`](ErrorKind::Lost): this member's session ended, or somebody deleted its node. The others may have passed the generation, with
     ///   a replacement or without. Join again.
-    /// * [`InTheWay`](ErrorKind::InTheWay): somebody else has written to the node at the path.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): somebody else has written to the node at the path.
     /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
@@ -91,7 +94,7 @@ impl CyclicMember {
     #[doc(alias = "await")]
     pub async fn wait(&mut self) -> Result<PassedGeneration, Error> {
         loop {
-            if let Some(passed) = self.wait_with(&Patience::default()).await? {
+            if let Some(passed) = self.wait_with(&WaitTimeout::default()).await? {
                 return Ok(passed);
             }
         }
@@ -109,89 +112,97 @@ impl CyclicMember {
     /// As [`wait`](Self::wait).
     pub async fn wait_timeout(
         &mut self,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<PassedGeneration>, Error> {
-        self.wait_with(&Patience::of(limit)).await
+        self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn wait_with(&mut self, patience: &Patience) -> Result<Option<PassedGeneration>, Error> {
-        let connection = Connection::new(&self.client);
-        let ended = patience.limit(connection, self.arrive(patience)).await;
-        let Some(end) = ended.unwrap_or(Ok(None)).map_err(|failure| {
-            let error = self.barrier.error(failure);
-            error.in_session(&self.client, self.node.session())
+    async fn wait_with(
+        &mut self,
+        deadline: &WaitTimeout,
+    ) -> Result<Option<PassedGeneration>, Error> {
+        let connection = ConnectionMonitor::new(&self.client);
+        let result = deadline.run(connection, self.arrive(deadline)).await;
+        let Some(end) = result.unwrap_or(Ok(None)).map_err(|failure| {
+            let error = self.barrier.to_error(failure);
+            error.with_loss_detail(&self.client, self.node.session())
         })?
         else {
             return Ok(None);
         };
         let generation = self.generation;
         (self.generation, self.attempts) = (end.next, 0);
-        match end.how {
-            Ended::Passed { is_leader } => Ok(Some(PassedGeneration {
+        match end.outcome {
+            GenerationOutcome::Passed { is_leader } => Ok(Some(PassedGeneration {
                 generation,
                 is_leader,
             })),
-            Ended::Broken => {
-                let broken = ErrorKind::Broken { generation };
+            GenerationOutcome::Broken => {
+                let broken = ErrorKind::BarrierBroken { generation };
                 Err(Error::new(self.barrier.path().as_str(), broken))
             }
         }
     }
 
-    async fn arrive(&mut self, patience: &Patience) -> Result<Option<End>, Failure> {
+    async fn arrive(
+        &mut self,
+        deadline: &WaitTimeout,
+    ) -> Result<Option<GenerationEnd>, BarrierError> {
         let arrival = loop {
-            let name = arrival(self.node.name(), self.generation, self.attempts);
+            let name = arrival_name(self.node.name(), self.generation, self.attempts);
             self.attempts += 1;
-            let path = child(self.barrier.path(), &name);
-            let arrival = OwnNode::planned(&self.client, path, self.node.session());
-            let mut arrive = self.client.multi();
-            arrive.check(self.node.path());
-            let _ = arrive
+            let path = child_path(self.barrier.path(), &name);
+            let arrival = OwnedNode::planned(&self.client, path, self.node.session());
+            let mut multi = self.client.multi();
+            multi.check(self.node.path());
+            let _ = multi
                 .create(arrival.path(), self.client.default_data())
                 .mode(CreateMode::Ephemeral);
-            let arrived = arrive.commit().await;
+            let arrived = multi.commit().await;
             if arrived.as_ref().is_err_and(|e| e.error().is_no_node()) {
-                arrival.forget();
-                return Err(self.gone());
+                arrival.mark_gone();
+                return Err(self.on_node_deleted());
             }
             // Where the answer was lost there may be two: they count as one.
-            if settled(&self.client, arrived).await? {
+            if check_committed(&self.client, arrived).await? {
                 break arrival;
             }
         };
         loop {
             let watched = self.client.get_data(self.barrier.path()).watch().send();
-            let (path, changed) = watched.await?;
-            let progress = self.progress(&path.data)?;
+            let (barrier_node, changed) = watched.await?;
+            let progress = self.parse_progress(&barrier_node.data)?;
             if progress.generation == self.generation {
-                let at = path.stat.version;
-                let (is_broken, loss) = self.look_for_loss(&progress, at).await?;
+                let progress_version = barrier_node.stat.version;
+                let (is_broken, loss_watch) =
+                    self.check_member_loss(&progress, progress_version).await?;
                 // One child more: the list of members.
-                let perhaps_all =
-                    path.stat.num_children.cast_unsigned() as usize > self.barrier.terms.members;
-                let is_over = is_broken || (perhaps_all && self.pass(&progress, at).await?);
-                if !is_over {
-                    let lost = async {
-                        match loss {
-                            Some(loss) => drop(loss.await),
+                let maybe_all_arrived = barrier_node.stat.num_children.cast_unsigned() as usize
+                    > self.barrier.config.members;
+                let has_ended = is_broken
+                    || (maybe_all_arrived && self.try_pass(&progress, progress_version).await?);
+                if !has_ended {
+                    let member_lost = async {
+                        match loss_watch {
+                            Some(loss_watch) => drop(loss_watch.await),
                             None => std::future::pending().await,
                         }
                     };
                     tokio::select! {
                         biased;
                         _ = changed => {}
-                        () = lost => {}
-                        () = patience.over() => {
+                        () = member_lost => {}
+                        () = deadline.expired() => {
                             arrival.delete(&self.connection).await?;
-                            return self.end().await;
+                            return self.read_generation_end().await;
                         }
                     }
                 }
             }
-            if let Some(end) = self.end().await? {
+            if let Some(end) = self.read_generation_end().await? {
                 // Whoever ended the generation has deleted what he counted. If there was one arrival only, it was this one.
-                if self.attempts == 1 && end.how != Ended::Broken {
-                    arrival.forget();
+                if self.attempts == 1 && end.outcome != GenerationOutcome::Broken {
+                    arrival.mark_gone();
                 }
                 return Ok(Some(end));
             }
@@ -199,109 +210,120 @@ impl CyclicMember {
     }
 
     /// Reads the data of the path. What is behind this member was not written by members: to wait for its generation would be in vain.
-    fn progress(&self, data: &[u8]) -> Result<Progress, Failure> {
+    fn parse_progress(&self, data: &[u8]) -> Result<Progress, BarrierError> {
         let progress = Progress::parse(data);
-        parsed(progress.filter(|progress| progress.generation >= self.generation))
+        require_valid(progress.filter(|progress| progress.generation >= self.generation))
     }
 
     /// What became of this member's generation, if it is over. An error if the place is lost: then this member was not counted.
-    async fn end(&self) -> Result<Option<End>, Failure> {
+    async fn read_generation_end(&self) -> Result<Option<GenerationEnd>, BarrierError> {
         let mut reads = self.client.multi_read();
-        let path = reads.get_data(self.barrier.path());
-        let own = reads.get_data(self.node.path());
+        let barrier_node = reads.get_data(self.barrier.path());
+        let member_node = reads.get_data(self.node.path());
         let results = reads.commit().await?;
-        let (path, own) = (results.get(path), results.get(own));
-        if [path.as_ref().err(), own.as_ref().err()]
+        let (barrier_node, member_node) = (results.get(barrier_node), results.get(member_node));
+        if [barrier_node.as_ref().err(), member_node.as_ref().err()]
             .into_iter()
             .flatten()
             .any(ClientError::is_no_node)
         {
-            return Err(self.gone());
+            return Err(self.on_node_deleted());
         }
-        own?;
-        let progress = self.progress(&path?.data)?;
-        let end = progress.end_of(self.generation, self.node.name());
-        Ok(end.map(|how| End {
-            how,
-            next: match how {
+        member_node?;
+        let progress = self.parse_progress(&barrier_node?.data)?;
+        let end = progress.outcome_of(self.generation, self.node.name());
+        Ok(end.map(|outcome| GenerationEnd {
+            outcome,
+            next: match outcome {
                 // Later ones that are broken are told one by one.
-                Ended::Passed { .. } => self.generation + 1,
-                Ended::Broken => progress.generation,
+                GenerationOutcome::Passed { .. } => self.generation + 1,
+                GenerationOutcome::Broken => progress.generation,
             },
         }))
     }
 
     /// Somebody deleted this member's node.
-    fn gone(&self) -> Failure {
-        self.node.forget();
-        Setback::NodeGone.into()
+    fn on_node_deleted(&self) -> BarrierError {
+        self.node.mark_gone();
+        AttemptError::NodeGone.into()
     }
 
     /// Where a loss breaks the generation: whether it did, or a watch that tells of one.
-    async fn look_for_loss(
+    async fn check_member_loss(
         &self,
         progress: &Progress,
-        at: i32,
-    ) -> Result<(bool, Option<OneshotWatch>), Failure> {
+        progress_version: i32,
+    ) -> Result<(bool, Option<OneshotWatch>), BarrierError> {
         let (barrier, client) = (&self.barrier, &self.client);
-        if !barrier.terms.break_on_loss {
+        if !barrier.config.break_on_loss {
             return Ok((false, None));
         }
-        let watched = client.get_children(&barrier.members).watch().send().await;
+        let watched = client
+            .get_children(&barrier.members_path)
+            .watch()
+            .send()
+            .await;
         let (members, changed) = watched?;
-        let there = members.names.iter().filter(|name| is_member(name));
-        if there.count() >= barrier.terms.members {
+        let present = members.names.iter().filter(|name| is_member(name));
+        if present.count() >= barrier.config.members {
             return Ok((false, Some(changed)));
         }
-        let Some((Some(terms), stat, names)) = barrier.list(client).await? else {
-            return Err(self.gone());
+        let Some((Some(config), stat, names)) = barrier.read_members(client).await? else {
+            return Err(self.on_node_deleted());
         };
-        if !terms.are_broken(names.len()) {
+        if !config.is_broken(names.len()) {
             return Ok((false, Some(changed)));
         }
-        let noticed = Terms {
-            complete: false,
-            ..terms
+        let reset_config = BarrierConfig {
+            was_full: false,
+            ..config
         };
-        let mut breaks = client.multi();
+        let mut multi = client.multi();
         // Without its node, this member could be writing to a barrier that was created since.
-        breaks.check(self.node.path());
-        let _ = breaks
-            .set_data(&barrier.members, noticed.to_string())
+        multi.check(self.node.path());
+        let _ = multi
+            .set_data(&barrier.members_path, reset_config.to_string())
             .version(stat.version);
-        let _ = breaks
-            .set_data(barrier.path(), progress.skip().to_string())
-            .version(at);
+        let _ = multi
+            .set_data(barrier.path(), progress.after_break().to_string())
+            .version(progress_version);
         // If not, somebody else was faster.
-        settled(client, breaks.commit().await).await?;
+        check_committed(client, multi.commit().await).await?;
         Ok((true, None))
     }
 
     /// Ends the generation if all have arrived. False if they have not; then the last one does this.
-    async fn pass(&self, progress: &Progress, at: i32) -> Result<bool, Failure> {
+    async fn try_pass(
+        &self,
+        progress: &Progress,
+        progress_version: i32,
+    ) -> Result<bool, BarrierError> {
         let (barrier, client) = (&self.barrier, &self.client);
         let mut reads = client.multi_read();
-        let members = reads.get_children(&barrier.members);
+        let members = reads.get_children(&barrier.members_path);
         let children = reads.get_children(barrier.path());
         let results = reads.commit().await?;
         let (mut members, children) = (results.get(members)?.clone(), results.get(children)?);
         members.retain(|name| is_member(name));
-        let count = barrier.terms.members;
-        let Some(arrivals) = all_arrived(count, &members, children, self.generation) else {
+        let count = barrier.config.members;
+        let Some(arrivals) = arrivals_if_complete(count, &members, children, self.generation)
+        else {
             return Ok(false);
         };
-        let mut pass = client.multi();
-        pass.check(self.node.path());
+        let mut multi = client.multi();
+        multi.check(self.node.path());
         for member in &members {
-            pass.check(child(barrier.members.as_path(), member));
+            multi.check(child_path(barrier.members_path.as_path(), member));
         }
         for arrival in arrivals {
-            pass.delete(child(barrier.path(), arrival));
+            multi.delete(child_path(barrier.path(), arrival));
         }
-        let next = progress.pass(self.node.name());
-        let _ = pass.set_data(barrier.path(), next.to_string()).version(at);
+        let next = progress.after_pass(self.node.name());
+        let _ = multi
+            .set_data(barrier.path(), next.to_string())
+            .version(progress_version);
         // If not, somebody else has ended it, or somebody has given up: that is to be seen.
-        settled(client, pass.commit().await).await?;
+        check_committed(client, multi.commit().await).await?;
         Ok(true)
     }
 
@@ -315,13 +337,13 @@ impl CyclicMember {
     ///
     /// Safe: it is given back in the background.
     pub async fn leave(self) -> Result<(), Error> {
-        let left = self.node.delete(&self.connection).await;
-        left.map_err(|setback| self.barrier.error(setback.into()))
+        let deleted = self.node.delete(&self.connection).await;
+        deleted.map_err(|error| self.barrier.to_error(error.into()))
     }
 }
 
 /// How a generation ended, and which one is next.
-struct End {
-    how: Ended,
+struct GenerationEnd {
+    outcome: GenerationOutcome,
     next: u64,
 }

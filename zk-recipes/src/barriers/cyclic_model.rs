@@ -6,45 +6,45 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use super::*;
 
-const COUNT: usize = 2;
+const MEMBER_COUNT: usize = 2;
 
 /// Where somebody is: what he has read, and does next.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Step {
-    Join,
-    Joins {
-        terms: Option<Terms>,
+    ReadConfig,
+    ListMembers {
+        config: Option<BarrierConfig>,
         version: u32,
     },
-    Listed {
-        terms: Option<Terms>,
+    DecideJoin {
+        config: Option<BarrierConfig>,
         version: u32,
         names: Vec<String>,
     },
-    Enters {
-        terms: Terms,
+    CommitJoin {
+        config: BarrierConfig,
         version: u32,
-        place: usize,
-        breaks: bool,
+        index: usize,
+        breaks_generation: bool,
         progress: (Progress, u32),
     },
-    Full,
+    AwaitVacancy,
     Arrive,
-    Look,
-    LookForLoss(Progress, u32, usize),
+    ReadProgress,
+    CheckMemberLoss(Progress, u32, usize),
     /// With the list of members at which it was last looked.
-    CheckTerms(Progress, u32, usize, u32),
-    Breaks(Progress, u32, u32),
-    ListAll(Progress, u32, u32),
+    CheckConfig(Progress, u32, usize, u32),
+    CommitBreak(Progress, u32, u32),
+    ListMembersForPass(Progress, u32, u32),
     ListArrivals(Progress, u32, u32, Vec<String>),
-    Passes(Progress, u32, Vec<String>, Vec<String>),
-    Sleep {
-        at: u32,
-        list: u32,
+    CommitPass(Progress, u32, Vec<String>, Vec<String>),
+    AwaitWatch {
+        progress_version: u32,
+        members_cversion: u32,
     },
     /// After having given up, or not.
-    End(bool),
-    Gone,
+    ReadOutcome(bool),
+    Done,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -52,7 +52,7 @@ struct Actor {
     step: Step,
     member: String,
     /// How often he has joined: his names are new ones each time.
-    joined: usize,
+    join_count: usize,
     generation: u64,
     attempts: u64,
     passed: usize,
@@ -60,21 +60,21 @@ struct Actor {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    ours: Terms,
+    local_config: BarrierConfig,
     /// How many generations each member wants to pass.
-    goal: usize,
+    target_generations: usize,
     progress: (Progress, u32),
-    terms: (Option<Terms>, u32),
+    config: (Option<BarrierConfig>, u32),
     members: BTreeSet<String>,
     /// Changes with the list of members, where somebody watches that.
-    list: u32,
+    members_cversion: u32,
     arrivals: BTreeSet<String>,
     /// Arrivals that the background has still to delete.
-    doomed: BTreeSet<String>,
+    pending_deletes: BTreeSet<String>,
     actors: Vec<Actor>,
     /// Whether each generation was passed.
-    ends: Vec<bool>,
-    faults: usize,
+    outcomes: Vec<bool>,
+    fault_budget: usize,
 }
 
 fn sorted(names: &BTreeSet<String>) -> Vec<String> {
@@ -82,300 +82,324 @@ fn sorted(names: &BTreeSet<String>) -> Vec<String> {
 }
 
 impl World {
-    fn new(break_on_loss: bool, actors: usize, goal: usize, faults: usize) -> Self {
+    fn new(
+        break_on_loss: bool,
+        actors: usize,
+        target_generations: usize,
+        fault_budget: usize,
+    ) -> Self {
         let actor = Actor {
-            step: Step::Join,
+            step: Step::ReadConfig,
             member: String::new(),
-            joined: 0,
+            join_count: 0,
             generation: 0,
             attempts: 0,
             passed: 0,
         };
         Self {
-            ours: Terms {
-                members: COUNT,
+            local_config: BarrierConfig {
+                members: MEMBER_COUNT,
                 break_on_loss,
-                complete: false,
+                was_full: false,
             },
-            goal,
+            target_generations,
             progress: (Progress::default(), 0),
-            terms: (None, 0),
+            config: (None, 0),
             members: BTreeSet::new(),
-            list: 0,
+            members_cversion: 0,
             arrivals: BTreeSet::new(),
-            doomed: BTreeSet::new(),
+            pending_deletes: BTreeSet::new(),
             actors: vec![actor; actors],
-            ends: Vec::new(),
-            faults,
+            outcomes: Vec::new(),
+            fault_budget,
         }
     }
 
     fn end_generation(&mut self, next: Progress, passed: bool) {
         self.progress = (next, self.progress.1 + 1);
-        self.ends.push(passed);
+        self.outcomes.push(passed);
     }
 
     fn remove(&mut self, member: &str) {
-        let left = self.members.remove(member);
-        self.list += u32::from(left && self.ours.break_on_loss);
+        let removed = self.members.remove(member);
+        self.members_cversion += u32::from(removed && self.local_config.break_on_loss);
     }
 
     /// The world after the next step of this actor; `None` if he waits for others, or is done.
-    fn after(&self, who: usize) -> Option<Self> {
+    fn step(&self, actor_id: usize) -> Option<Self> {
         let mut next = self.clone();
-        let me = self.actors[who].clone();
-        let mut then = me.clone();
-        then.step = match me.step {
-            Step::Gone => return None,
-            Step::Join => Step::Joins {
-                terms: self.terms.0,
-                version: self.terms.1,
+        let actor = self.actors[actor_id].clone();
+        let mut next_actor = actor.clone();
+        next_actor.step = match actor.step {
+            Step::Done => return None,
+            Step::ReadConfig => Step::ListMembers {
+                config: self.config.0,
+                version: self.config.1,
             },
-            Step::Joins { terms, version } => Step::Listed {
-                terms,
+            Step::ListMembers { config, version } => Step::DecideJoin {
+                config,
                 version,
                 names: sorted(&self.members),
             },
-            Step::Listed {
-                terms,
+            Step::DecideJoin {
+                config,
                 version,
                 names,
-            } => match self.ours.join(terms, &names) {
-                Joining::Refused(_) => panic!("all agree"),
-                Joining::Full => Step::Full,
-                Joining::Take {
-                    place,
-                    terms,
-                    breaks,
-                } => Step::Enters {
-                    terms,
+            } => match self.local_config.decide_join(config, &names) {
+                JoinDecision::ConfigMismatch(_) => panic!("all agree"),
+                JoinDecision::Full => Step::AwaitVacancy,
+                JoinDecision::Join {
+                    index,
+                    config,
+                    breaks_generation,
+                } => Step::CommitJoin {
+                    config,
                     version,
-                    place,
-                    breaks,
+                    index,
+                    breaks_generation,
                     progress: self.progress.clone(),
                 },
             },
-            Step::Full if self.members.len() >= COUNT => return None,
-            Step::Full => Step::Join,
-            Step::Enters {
-                terms,
+            Step::AwaitVacancy if self.members.len() >= MEMBER_COUNT => return None,
+            Step::AwaitVacancy => Step::ReadConfig,
+            Step::CommitJoin {
+                config,
                 version,
-                place,
-                breaks,
-                progress: (mut progress, at),
+                index,
+                breaks_generation,
+                progress: (mut progress, progress_version),
             } => {
-                if version != self.terms.1 || at != self.progress.1 {
-                    Step::Join
+                if version != self.config.1 || progress_version != self.progress.1 {
+                    Step::ReadConfig
                 } else {
-                    if breaks {
-                        progress = progress.skip();
+                    if breaks_generation {
+                        progress = progress.after_break();
                         next.end_generation(progress.clone(), false);
                     }
-                    next.terms = (Some(terms), version + 1);
-                    then.member = format!("{place}-{who}x{}", me.joined);
-                    then.joined += 1;
-                    assert!(next.members.insert(then.member.clone()));
-                    assert!(next.members.len() <= COUNT, "{self:?}");
-                    next.list += u32::from(self.ours.break_on_loss);
+                    next.config = (Some(config), version + 1);
+                    next_actor.member = format!("{index}-{actor_id}x{}", actor.join_count);
+                    next_actor.join_count += 1;
+                    assert!(next.members.insert(next_actor.member.clone()));
+                    assert!(next.members.len() <= MEMBER_COUNT, "{self:?}");
+                    next.members_cversion += u32::from(self.local_config.break_on_loss);
                     assert_eq!(progress.generation, next.progress.0.generation);
-                    (then.generation, then.attempts) = (progress.generation, 0);
+                    (next_actor.generation, next_actor.attempts) = (progress.generation, 0);
                     Step::Arrive
                 }
             }
-            Step::Arrive if me.passed == self.goal => {
-                next.remove(&me.member);
-                Step::Gone
+            Step::Arrive if actor.passed == self.target_generations => {
+                next.remove(&actor.member);
+                Step::Done
             }
             Step::Arrive => {
-                assert!(self.members.contains(&me.member));
-                let name = arrival(&me.member, me.generation, me.attempts);
-                then.attempts += 1;
+                assert!(self.members.contains(&actor.member));
+                let name = arrival_name(&actor.member, actor.generation, actor.attempts);
+                next_actor.attempts += 1;
                 assert!(next.arrivals.insert(name));
-                Step::Look
+                Step::ReadProgress
             }
-            Step::Look => {
-                let ((progress, at), count) = (self.progress.clone(), self.arrivals.len());
-                if progress.generation != me.generation {
-                    Step::End(false)
-                } else if self.ours.break_on_loss {
-                    Step::LookForLoss(progress, at, count)
-                } else if count >= COUNT {
-                    Step::ListAll(progress, at, 0)
+            Step::ReadProgress => {
+                let ((progress, progress_version), count) =
+                    (self.progress.clone(), self.arrivals.len());
+                if progress.generation != actor.generation {
+                    Step::ReadOutcome(false)
+                } else if self.local_config.break_on_loss {
+                    Step::CheckMemberLoss(progress, progress_version, count)
+                } else if count >= MEMBER_COUNT {
+                    Step::ListMembersForPass(progress, progress_version, 0)
                 } else {
-                    Step::Sleep { at, list: 0 }
+                    Step::AwaitWatch {
+                        progress_version,
+                        members_cversion: 0,
+                    }
                 }
             }
-            Step::LookForLoss(progress, at, count) => {
-                if self.members.len() < COUNT {
+            Step::CheckMemberLoss(progress, progress_version, count) => {
+                if self.members.len() < MEMBER_COUNT {
                     // The terms are read before the list is read again.
-                    match self.terms {
-                        (Some(terms), version) if terms.complete => {
-                            Step::CheckTerms(progress, at, count, version)
+                    match self.config {
+                        (Some(config), version) if config.was_full => {
+                            Step::CheckConfig(progress, progress_version, count, version)
                         }
-                        _ => Step::Sleep {
-                            at,
-                            list: self.list,
+                        _ => Step::AwaitWatch {
+                            progress_version,
+                            members_cversion: self.members_cversion,
                         },
                     }
-                } else if count >= COUNT {
-                    Step::ListAll(progress, at, self.list)
+                } else if count >= MEMBER_COUNT {
+                    Step::ListMembersForPass(progress, progress_version, self.members_cversion)
                 } else {
-                    Step::Sleep {
-                        at,
-                        list: self.list,
+                    Step::AwaitWatch {
+                        progress_version,
+                        members_cversion: self.members_cversion,
                     }
                 }
             }
-            Step::CheckTerms(progress, at, _, version) => {
-                let terms = Terms {
-                    complete: true,
-                    ..self.ours
+            Step::CheckConfig(progress, progress_version, _, version) => {
+                let config = BarrierConfig {
+                    was_full: true,
+                    ..self.local_config
                 };
-                if terms.are_broken(self.members.len()) {
-                    Step::Breaks(progress, at, version)
+                if config.is_broken(self.members.len()) {
+                    Step::CommitBreak(progress, progress_version, version)
                 } else {
-                    Step::Look
+                    Step::ReadProgress
                 }
             }
-            Step::Breaks(progress, at, version) => {
-                if (at, version) == (self.progress.1, self.terms.1) {
-                    next.terms = (Some(self.ours), version + 1);
-                    next.end_generation(progress.skip(), false);
+            Step::CommitBreak(progress, progress_version, version) => {
+                if (progress_version, version) == (self.progress.1, self.config.1) {
+                    next.config = (Some(self.local_config), version + 1);
+                    next.end_generation(progress.after_break(), false);
                 }
-                Step::End(false)
+                Step::ReadOutcome(false)
             }
-            Step::ListAll(progress, at, list) => {
-                Step::ListArrivals(progress, at, list, sorted(&self.members))
+            Step::ListMembersForPass(progress, progress_version, members_cversion) => {
+                Step::ListArrivals(
+                    progress,
+                    progress_version,
+                    members_cversion,
+                    sorted(&self.members),
+                )
             }
-            Step::ListArrivals(progress, at, list, members) => {
+            Step::ListArrivals(progress, progress_version, members_cversion, members) => {
                 let children = sorted(&self.arrivals);
-                match all_arrived(COUNT, &members, &children, me.generation) {
-                    None => Step::Sleep { at, list },
+                match arrivals_if_complete(MEMBER_COUNT, &members, &children, actor.generation) {
+                    None => Step::AwaitWatch {
+                        progress_version,
+                        members_cversion,
+                    },
                     Some(arrivals) => {
                         let arrivals = arrivals.into_iter().map(str::to_owned).collect();
-                        Step::Passes(progress, at, members, arrivals)
+                        Step::CommitPass(progress, progress_version, members, arrivals)
                     }
                 }
             }
-            Step::Passes(progress, at, members, arrivals) => {
-                let there = members.iter().all(|name| self.members.contains(name))
+            Step::CommitPass(progress, progress_version, members, arrivals) => {
+                let all_exist = members.iter().all(|name| self.members.contains(name))
                     && arrivals.iter().all(|name| self.arrivals.contains(name));
-                if there && at == self.progress.1 {
+                if all_exist && progress_version == self.progress.1 {
                     next.arrivals.retain(|name| !arrivals.contains(name));
                     for other in &self.actors {
-                        let counts = self.members.contains(&other.member);
+                        let is_member = self.members.contains(&other.member);
                         let arrived = other.generation == progress.generation && other.attempts > 0;
-                        assert!(!counts || arrived, "early: {self:?}");
+                        assert!(!is_member || arrived, "early: {self:?}");
                     }
-                    next.end_generation(progress.pass(&me.member), true);
+                    next.end_generation(progress.after_pass(&actor.member), true);
                 }
-                Step::End(false)
+                Step::ReadOutcome(false)
             }
-            Step::Sleep { at, list } => {
-                let woken = at != self.progress.1 || (self.ours.break_on_loss && list != self.list);
+            Step::AwaitWatch {
+                progress_version,
+                members_cversion,
+            } => {
+                let woken = progress_version != self.progress.1
+                    || (self.local_config.break_on_loss
+                        && members_cversion != self.members_cversion);
                 if !woken {
                     return None;
                 }
-                Step::End(false)
+                Step::ReadOutcome(false)
             }
-            Step::End(gave_up) => {
-                assert!(self.members.contains(&me.member));
-                match self.progress.0.end_of(me.generation, &me.member) {
-                    None if gave_up => Step::Arrive,
-                    None => Step::Look,
-                    Some(end) => {
-                        let passed = end != Ended::Broken;
-                        let index = usize::try_from(me.generation).unwrap();
-                        assert_eq!(self.ends[index], passed, "{self:?}");
-                        then.passed += usize::from(passed);
-                        then.attempts = 0;
-                        then.generation = if passed {
-                            me.generation + 1
+            Step::ReadOutcome(timed_out) => {
+                assert!(self.members.contains(&actor.member));
+                match self.progress.0.outcome_of(actor.generation, &actor.member) {
+                    None if timed_out => Step::Arrive,
+                    None => Step::ReadProgress,
+                    Some(outcome) => {
+                        let passed = outcome != GenerationOutcome::Broken;
+                        let index = usize::try_from(actor.generation).unwrap();
+                        assert_eq!(self.outcomes[index], passed, "{self:?}");
+                        next_actor.passed += usize::from(passed);
+                        next_actor.attempts = 0;
+                        next_actor.generation = if passed {
+                            actor.generation + 1
                         } else {
                             self.progress.0.generation
                         };
                         // What was not counted is deleted later.
-                        let own = |name: &&String| name.starts_with(&format!("{}.", me.member));
-                        next.doomed
-                            .extend(self.arrivals.iter().filter(own).cloned());
+                        let is_own =
+                            |name: &&String| name.starts_with(&format!("{}.", actor.member));
+                        next.pending_deletes
+                            .extend(self.arrivals.iter().filter(is_own).cloned());
                         Step::Arrive
                     }
                 }
             }
         };
-        next.actors[who] = then;
+        next.actors[actor_id] = next_actor;
         Some(next)
     }
 
     /// What can happen to this actor against his will, or that of the others.
-    fn faults(&self, who: usize) -> Vec<Self> {
-        let me = &self.actors[who];
+    fn fault_successors(&self, actor_id: usize) -> Vec<Self> {
+        let actor = &self.actors[actor_id];
         let mut worlds = Vec::new();
-        if self.faults == 0 || !self.members.contains(&me.member) {
+        if self.fault_budget == 0 || !self.members.contains(&actor.member) {
             return worlds;
         }
         let mut next = self.clone();
-        next.faults -= 1;
-        let own = |name: &String| name.starts_with(&format!("{}.", me.member));
+        next.fault_budget -= 1;
+        let is_own = |name: &String| name.starts_with(&format!("{}.", actor.member));
         // The session ends, and with it all nodes. Somebody like him comes back.
         let mut dead = next.clone();
-        dead.remove(&me.member);
-        dead.arrivals.retain(|name| !own(name));
-        dead.doomed.retain(|name| !own(name));
-        dead.actors[who].step = Step::Join;
+        dead.remove(&actor.member);
+        dead.arrivals.retain(|name| !is_own(name));
+        dead.pending_deletes.retain(|name| !is_own(name));
+        dead.actors[actor_id].step = Step::ReadConfig;
         worlds.push(dead);
-        if !matches!(me.step, Step::Arrive) {
+        if !matches!(actor.step, Step::Arrive) {
             // The future is dropped.
             let mut dropped = next.clone();
-            let left = self.arrivals.iter().filter(|name| own(name)).cloned();
-            dropped.doomed.extend(left);
-            dropped.actors[who].step = Step::Arrive;
+            let own_arrivals = self.arrivals.iter().filter(|name| is_own(name)).cloned();
+            dropped.pending_deletes.extend(own_arrivals);
+            dropped.actors[actor_id].step = Step::Arrive;
             worlds.push(dropped);
         }
-        if matches!(me.step, Step::Sleep { .. }) {
+        if matches!(actor.step, Step::AwaitWatch { .. }) {
             // The time is up.
-            let last = arrival(&me.member, me.generation, me.attempts - 1);
+            let last = arrival_name(&actor.member, actor.generation, actor.attempts - 1);
             next.arrivals.remove(&last);
-            next.actors[who].step = Step::End(true);
+            next.actors[actor_id].step = Step::ReadOutcome(true);
             worlds.push(next);
         }
         worlds
     }
 
     /// Nothing moves any more: is that right?
-    fn check_rest(&self) {
-        let sleep = |actor: &Actor| matches!(actor.step, Step::Sleep { .. });
-        let asleep = self.actors.iter().filter(|actor| sleep(actor)).count();
-        assert!(asleep < COUNT, "all are there, and wait: {self:?}");
-        let lost = |terms: Terms| terms.are_broken(self.members.len());
-        let lost = self.terms.0.is_some_and(lost);
-        assert!(asleep == 0 || !lost, "nobody was told of a loss: {self:?}");
+    fn check_terminal(&self) {
+        let is_waiting = |actor: &Actor| matches!(actor.step, Step::AwaitWatch { .. });
+        let waiting = self.actors.iter().filter(|actor| is_waiting(actor)).count();
+        assert!(waiting < MEMBER_COUNT, "all are there, and wait: {self:?}");
+        let lost = |config: BarrierConfig| config.is_broken(self.members.len());
+        let lost = self.config.0.is_some_and(lost);
+        assert!(waiting == 0 || !lost, "nobody was told of a loss: {self:?}");
     }
 }
 
-fn try_all(first: World) -> usize {
+fn explore(initial: World) -> usize {
     // Hashes only: there are many worlds.
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
-    let mut seen = HashSet::from([hasher.hash_one(&first)]);
-    let mut open = vec![first];
+    let mut seen = HashSet::from([hasher.hash_one(&initial)]);
+    let mut frontier = vec![initial];
     let mut passed = false;
-    while let Some(world) = open.pop() {
-        let steps = (0..world.actors.len()).filter_map(|who| world.after(who));
+    while let Some(world) = frontier.pop() {
+        let steps = (0..world.actors.len()).filter_map(|actor_id| world.step(actor_id));
         let mut next: Vec<_> = steps.collect();
-        for name in &world.doomed {
+        for name in &world.pending_deletes {
             let mut deleted = world.clone();
             deleted.arrivals.remove(name);
-            deleted.doomed.remove(name);
+            deleted.pending_deletes.remove(name);
             next.push(deleted);
         }
         if next.is_empty() {
-            world.check_rest();
-            passed |= world.ends.iter().filter(|passed| **passed).count() >= world.goal;
+            world.check_terminal();
+            passed |=
+                world.outcomes.iter().filter(|passed| **passed).count() >= world.target_generations;
         }
-        next.extend((0..world.actors.len()).flat_map(|who| world.faults(who)));
+        next.extend((0..world.actors.len()).flat_map(|actor_id| world.fault_successors(actor_id)));
         for world in next {
             if seen.insert(hasher.hash_one(&world)) {
-                open.push(world);
+                frontier.push(world);
             }
         }
     }
@@ -386,21 +410,26 @@ fn try_all(first: World) -> usize {
 /// Two members and a spare one pass one generation, and two members pass two.
 #[test]
 #[ignore = "slow: explores every interleaving"]
-fn no_order_of_requests_lets_in_early_or_holds_up() {
-    for (break_on_loss, actors, goal, faults) in [
+fn no_interleaving_passes_early_or_deadlocks() {
+    for (break_on_loss, actors, target_generations, fault_budget) in [
         (false, 3, 1, 1),
         (false, 2, 2, 1),
         (true, 2, 2, 1),
         (true, 2, 1, 2),
     ] {
-        let worlds = try_all(World::new(break_on_loss, actors, goal, faults));
-        println!("{worlds} for {break_on_loss} {actors} {goal} {faults}");
+        let worlds = explore(World::new(
+            break_on_loss,
+            actors,
+            target_generations,
+            fault_budget,
+        ));
+        println!("{worlds} for {break_on_loss} {actors} {target_generations} {fault_budget}");
         assert!(worlds > 1_000, "{worlds}");
     }
 }
 
 #[test]
 #[ignore = "slow: explores a larger model"]
-fn no_order_of_requests_hides_a_loss_from_a_spare_member() {
-    try_all(World::new(true, 3, 1, 1));
+fn no_interleaving_hides_member_loss_with_spare_member() {
+    explore(World::new(true, 3, 1, 1));
 }

@@ -7,9 +7,9 @@
 //! | node | holds |
 //! |---|---|
 //! | `<path>` | [`Progress`]: changes when a generation ends |
-//! | `<path>/members` | [`Terms`]: changes when somebody joins |
-//! | `<path>/members/<place>-<uuid>` | a member, for as long as it lives |
-//! | `<path>/<place>-<uuid>.<generation>.<attempt>` | that member has arrived |
+//! | `<path>/members` | [`BarrierConfig`]: changes when somebody joins |
+//! | `<path>/members/<index>-<uuid>` | a member, for as long as it lives |
+//! | `<path>/<index>-<uuid>.<generation>.<attempt>` | that member has arrived |
 //!
 //! An arrival has the number of its generation in its name, so that one that comes late counts nowhere else. It has that of the attempt,
 //! so that the node of a wait that was given up can be deleted later, when its member may be waiting again.
@@ -25,12 +25,12 @@ pub(super) struct Progress {
     /// The generation in which members arrive now. It only grows.
     pub(super) generation: u64,
     /// The last one that was passed, and who ended it. Those between it and the present one are broken.
-    pub(super) passed: Option<(u64, String)>,
+    pub(super) last_passed: Option<(u64, String)>,
 }
 
 /// What became of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum GenerationOutcome {
     Passed { is_leader: bool },
     Broken,
 }
@@ -39,48 +39,48 @@ impl Progress {
     /// Reads the data of the path. One that was just made as a parent has none.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(data).ok()?;
-        let words: Vec<_> = text.split(' ').collect();
-        match words[..] {
+        let fields: Vec<_> = text.split(' ').collect();
+        match fields[..] {
             [""] => Some(Self::default()),
             ["generation", generation] => Some(Self {
                 generation: generation.parse().ok()?,
-                passed: None,
+                last_passed: None,
             }),
             ["generation", generation, "passed", passed, "by", leader] => Some(Self {
                 generation: generation.parse().ok()?,
-                passed: Some((passed.parse().ok()?, leader.to_owned())),
+                last_passed: Some((passed.parse().ok()?, leader.to_owned())),
             }),
             _ => None,
         }
     }
 
     /// After the present generation was passed.
-    pub(super) fn pass(&self, leader: &str) -> Self {
+    pub(super) fn after_pass(&self, leader: &str) -> Self {
         Self {
             generation: self.generation + 1,
-            passed: Some((self.generation, leader.to_owned())),
+            last_passed: Some((self.generation, leader.to_owned())),
         }
     }
 
     /// After the present generation was broken.
-    pub(super) fn skip(&self) -> Self {
+    pub(super) fn after_break(&self) -> Self {
         Self {
             generation: self.generation + 1,
-            passed: self.passed.clone(),
+            last_passed: self.last_passed.clone(),
         }
     }
 
     /// What became of the generation that this member was to pass next; `None` if that is the present one. No later one can have been
     /// passed without this member.
-    pub(super) fn end_of(&self, generation: u64, member: &str) -> Option<Ended> {
+    pub(super) fn outcome_of(&self, generation: u64, member: &str) -> Option<GenerationOutcome> {
         if generation >= self.generation {
             return None;
         }
-        Some(match &self.passed {
-            Some((passed, leader)) if *passed >= generation => Ended::Passed {
+        Some(match &self.last_passed {
+            Some((passed, leader)) if *passed >= generation => GenerationOutcome::Passed {
                 is_leader: leader == member,
             },
-            _ => Ended::Broken,
+            _ => GenerationOutcome::Broken,
         })
     }
 }
@@ -88,7 +88,7 @@ impl Progress {
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "generation {}", self.generation)?;
-        match &self.passed {
+        match &self.last_passed {
             Some((passed, leader)) => write!(f, " passed {passed} by {leader}"),
             None => Ok(()),
         }
@@ -97,113 +97,113 @@ impl fmt::Display for Progress {
 
 /// What all members have to agree on, and whether they have been all there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Terms {
+pub(super) struct BarrierConfig {
     pub(super) members: usize,
     /// A generation in which a member is lost is broken.
     pub(super) break_on_loss: bool,
     /// All places have been taken since the last loss that was noticed. So a free one is a loss.
-    pub(super) complete: bool,
+    pub(super) was_full: bool,
 }
 
 /// What somebody can do who wants to join.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Joining {
+pub(super) enum JoinDecision {
     /// The others have other terms.
-    Refused(Terms),
+    ConfigMismatch(BarrierConfig),
     /// Wait for a place.
     Full,
-    /// Take this one, and write these terms. `breaks`: the present generation has lost a member, and is broken by that.
-    Take {
-        place: usize,
-        terms: Terms,
-        breaks: bool,
+    /// Take this one, and write these terms. `breaks_generation`: the present generation has lost a member, and is broken by that.
+    Join {
+        index: usize,
+        config: BarrierConfig,
+        breaks_generation: bool,
     },
 }
 
-impl Terms {
+impl BarrierConfig {
     /// Reads the data of the list of members; `Some(None)` if there are none yet.
     pub(super) fn parse(data: &[u8]) -> Option<Option<Self>> {
         let text = std::str::from_utf8(data).ok()?;
-        let mut words = text.split(' ');
+        let mut fields = text.split(' ');
         if text.is_empty() {
             return Some(None);
         }
-        let members = words.next()?.parse().ok()?;
-        let mut flag = |name: &str| match words.next()? {
+        let members = fields.next()?.parse().ok()?;
+        let mut flag = |name: &str| match fields.next()? {
             "-" => Some(false),
-            word => (word == name).then_some(true),
+            field => (field == name).then_some(true),
         };
-        let terms = Self {
+        let config = Self {
             members,
             break_on_loss: flag("break-on-loss")?,
-            complete: flag("complete")?,
+            was_full: flag("complete")?,
         };
-        words.next().is_none().then_some(Some(terms))
+        fields.next().is_none().then_some(Some(config))
     }
 
     /// Whether a member that was there is gone, and that breaks the generation.
-    pub(super) fn are_broken(&self, members: usize) -> bool {
-        self.break_on_loss && self.complete && members < self.members
+    pub(super) fn is_broken(&self, members: usize) -> bool {
+        self.break_on_loss && self.was_full && members < self.members
     }
 
     /// With these terms of one's own, where there are others with theirs.
-    pub(super) fn join(self, found: Option<Self>, names: &[String]) -> Joining {
-        let breaks = found.is_some_and(|found| found.are_broken(names.len()));
-        if let (Some(found), false) = (found, names.is_empty()) {
-            if (found.members, found.break_on_loss) != (self.members, self.break_on_loss) {
-                return Joining::Refused(found);
+    pub(super) fn decide_join(self, existing: Option<Self>, names: &[String]) -> JoinDecision {
+        let breaks_generation = existing.is_some_and(|existing| existing.is_broken(names.len()));
+        if let (Some(existing), false) = (existing, names.is_empty()) {
+            if (existing.members, existing.break_on_loss) != (self.members, self.break_on_loss) {
+                return JoinDecision::ConfigMismatch(existing);
             }
             if names.len() >= self.members {
-                return Joining::Full;
+                return JoinDecision::Full;
             }
         }
-        let taken: BTreeSet<_> = names.iter().filter_map(|name| place(name)).collect();
-        let free = (0..).find(|place| !taken.contains(place));
-        Joining::Take {
-            place: free.expect("there are more numbers than nodes"),
-            terms: Self {
-                complete: names.len() + 1 == self.members,
+        let taken: BTreeSet<_> = names.iter().filter_map(|name| member_index(name)).collect();
+        let free = (0..).find(|index| !taken.contains(index));
+        JoinDecision::Join {
+            index: free.expect("there are more numbers than nodes"),
+            config: Self {
+                was_full: names.len() + 1 == self.members,
                 ..self
             },
-            breaks,
+            breaks_generation,
         }
     }
 }
 
-impl fmt::Display for Terms {
+impl fmt::Display for BarrierConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flag = |set, name| if set { name } else { "-" };
-        let broken = flag(self.break_on_loss, "break-on-loss");
-        let complete = flag(self.complete, "complete");
-        write!(f, "{} {broken} {complete}", self.members)
+        let break_on_loss = flag(self.break_on_loss, "break-on-loss");
+        let was_full = flag(self.was_full, "complete");
+        write!(f, "{} {break_on_loss} {was_full}", self.members)
     }
 }
 
 /// Whether a child of the list is a member. Others may have put something there that is none.
 pub(super) fn is_member(name: &str) -> bool {
     let id = name.split_once('-').map(|(_, id)| id);
-    place(name).is_some() && id.is_some_and(|id| Uuid::try_parse(id).is_ok())
+    member_index(name).is_some() && id.is_some_and(|id| Uuid::try_parse(id).is_ok())
 }
 
 /// The place in a member's name.
-pub(super) fn place(member: &str) -> Option<usize> {
+pub(super) fn member_index(member: &str) -> Option<usize> {
     member.split_once('-')?.0.parse().ok()
 }
 
 /// The name of an arrival.
-pub(super) fn arrival(member: &str, generation: u64, attempt: u64) -> String {
+pub(super) fn arrival_name(member: &str, generation: u64, attempt: u64) -> String {
     format!("{member}.{generation}.{attempt}")
 }
 
 /// The member that an arrival in this generation is of.
-pub(super) fn arrived(name: &str, generation: u64) -> Option<&str> {
+pub(super) fn arrived_member(name: &str, generation: u64) -> Option<&str> {
     let (rest, _attempt) = name.rsplit_once('.')?;
     let (member, number) = rest.rsplit_once('.')?;
     (number.parse() == Ok(generation)).then_some(member)
 }
 
 /// All arrivals of the present members in this generation, if all members are there and each has arrived.
-pub(super) fn all_arrived<'c>(
+pub(super) fn arrivals_if_complete<'c>(
     count: usize,
     members: &[String],
     children: &'c [String],
@@ -213,13 +213,13 @@ pub(super) fn all_arrived<'c>(
     let is_member = |name: &str| present.contains(name);
     let arrivals = children.iter().map(String::as_str);
     let arrivals: Vec<_> = arrivals
-        .filter(|name| arrived(name, generation).is_some_and(is_member))
+        .filter(|name| arrived_member(name, generation).is_some_and(is_member))
         .collect();
-    let there: BTreeSet<_> = arrivals
+    let arrived_members: BTreeSet<_> = arrivals
         .iter()
-        .filter_map(|name| arrived(name, generation))
+        .filter_map(|name| arrived_member(name, generation))
         .collect();
-    (members.len() == count && there.len() == count).then_some(arrivals)
+    (members.len() == count && arrived_members.len() == count).then_some(arrivals)
 }
 
 #[cfg(test)]
@@ -230,10 +230,10 @@ mod model;
 mod tests {
     use super::*;
 
-    const OURS: Terms = Terms {
+    const CONFIG: BarrierConfig = BarrierConfig {
         members: 2,
         break_on_loss: true,
-        complete: false,
+        was_full: false,
     };
 
     fn names(names: &[&str]) -> Vec<String> {
@@ -241,31 +241,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn progress_and_config_round_trip_and_reject_invalid_data() {
         let first = Progress::default();
-        let passed = first.skip().pass("0-a");
-        for progress in [first.clone(), first.skip(), passed.clone(), passed.skip()] {
+        let passed = first.after_break().after_pass("0-a");
+        for progress in [
+            first.clone(),
+            first.after_break(),
+            passed.clone(),
+            passed.after_break(),
+        ] {
             assert_eq!(
                 Progress::parse(progress.to_string().as_bytes()),
                 Some(progress)
             );
         }
         for break_on_loss in [false, true] {
-            for complete in [false, true] {
-                let terms = Terms {
+            for was_full in [false, true] {
+                let config = BarrierConfig {
                     members: 7,
                     break_on_loss,
-                    complete,
+                    was_full,
                 };
                 assert_eq!(
-                    Terms::parse(terms.to_string().as_bytes()),
-                    Some(Some(terms))
+                    BarrierConfig::parse(config.to_string().as_bytes()),
+                    Some(Some(config))
                 );
             }
         }
         assert_eq!(Progress::parse(b""), Some(first));
-        assert_eq!(Terms::parse(b""), Some(None));
-        for foreign in [
+        assert_eq!(BarrierConfig::parse(b""), Some(None));
+        for invalid in [
             "10.1.2.3",
             "generation",
             "generation x",
@@ -274,61 +279,73 @@ mod tests {
             "7 x -",
             "\u{e9}",
         ] {
-            assert_eq!(Progress::parse(foreign.as_bytes()), None, "{foreign}");
-            assert_eq!(Terms::parse(foreign.as_bytes()), None, "{foreign}");
+            assert_eq!(Progress::parse(invalid.as_bytes()), None, "{invalid}");
+            assert_eq!(BarrierConfig::parse(invalid.as_bytes()), None, "{invalid}");
         }
     }
 
     #[test]
-    fn a_generation_ends_alike_for_all() {
-        let progress = Progress::default().pass("0-a").skip();
-        let end = |generation, member| progress.end_of(generation, member);
-        assert_eq!(end(0, "0-a"), Some(Ended::Passed { is_leader: true }));
-        assert_eq!(end(0, "1-b"), Some(Ended::Passed { is_leader: false }));
-        assert_eq!(end(1, "0-a"), Some(Ended::Broken));
-        assert_eq!(end(2, "0-a"), None);
+    fn all_members_see_same_generation_outcome() {
+        let progress = Progress::default().after_pass("0-a").after_break();
+        let outcome = |generation, member| progress.outcome_of(generation, member);
+        assert_eq!(
+            outcome(0, "0-a"),
+            Some(GenerationOutcome::Passed { is_leader: true })
+        );
+        assert_eq!(
+            outcome(0, "1-b"),
+            Some(GenerationOutcome::Passed { is_leader: false })
+        );
+        assert_eq!(outcome(1, "0-a"), Some(GenerationOutcome::Broken));
+        assert_eq!(outcome(2, "0-a"), None);
     }
 
     #[test]
-    fn places_are_for_those_who_agree() {
-        let take = |place, complete, breaks| Joining::Take {
-            place,
-            terms: Terms { complete, ..OURS },
-            breaks,
+    fn join_requires_matching_config_and_free_index() {
+        let joins = |index, was_full, breaks_generation| JoinDecision::Join {
+            index,
+            config: BarrierConfig { was_full, ..CONFIG },
+            breaks_generation,
         };
-        let complete = Terms {
-            complete: true,
-            ..OURS
+        let full = BarrierConfig {
+            was_full: true,
+            ..CONFIG
         };
-        assert_eq!(OURS.join(None, &[]), take(0, false, false));
+        assert_eq!(CONFIG.decide_join(None, &[]), joins(0, false, false));
         assert_eq!(
-            OURS.join(Some(OURS), &names(&["0-a"])),
-            take(1, true, false)
+            CONFIG.decide_join(Some(CONFIG), &names(&["0-a"])),
+            joins(1, true, false)
         );
         assert_eq!(
-            OURS.join(Some(complete), &names(&["0-a", "1-b"])),
-            Joining::Full
+            CONFIG.decide_join(Some(full), &names(&["0-a", "1-b"])),
+            JoinDecision::Full
         );
         // A member was lost, and nobody has noticed yet.
         assert_eq!(
-            OURS.join(Some(complete), &names(&["1-b"])),
-            take(0, true, true)
+            CONFIG.decide_join(Some(full), &names(&["1-b"])),
+            joins(0, true, true)
         );
-        let others = Terms { members: 3, ..OURS };
+        let other_config = BarrierConfig {
+            members: 3,
+            ..CONFIG
+        };
         assert_eq!(
-            OURS.join(Some(others), &names(&["0-a"])),
-            Joining::Refused(others)
+            CONFIG.decide_join(Some(other_config), &names(&["0-a"])),
+            JoinDecision::ConfigMismatch(other_config)
         );
         // What those wrote who are gone binds nobody.
-        assert_eq!(OURS.join(Some(others), &[]), take(0, false, false));
+        assert_eq!(
+            CONFIG.decide_join(Some(other_config), &[]),
+            joins(0, false, false)
+        );
     }
 
     #[test]
-    fn an_arrival_counts_once_and_in_its_generation() {
+    fn arrival_counts_once_and_only_in_its_generation() {
         let members = names(&["0-a", "1-b"]);
         let all = |children: &[&str]| {
             let children = names(children);
-            let all = all_arrived(2, &members, &children, 4);
+            let all = arrivals_if_complete(2, &members, &children, 4);
             all.map(|arrivals| arrivals.len())
         };
         assert_eq!(all(&["members", "0-a.4.0", "1-b.4.1"]), Some(2));

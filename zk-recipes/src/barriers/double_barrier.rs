@@ -22,19 +22,19 @@ use std::time::Duration;
 use uuid::Uuid;
 use zk_client::{Client, EventKind, IntoPath, PersistentWatch, WatchedEvent, ZPath, ZPathBuf};
 
-use super::{NO_MEMBERS, may_pass, settled};
+use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::{Connection, ConnectionState};
-use crate::kit::hold_state::Loss;
-use crate::kit::listing::{Children, child, read};
-use crate::kit::node::OwnNode;
-use crate::kit::patience::Patience;
-use crate::kit::setback::Setback;
-use crate::kit::until;
-use crate::kit::views::{asking, patient};
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::{ChildMap, child_path, read_children};
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::hold_state::LossReason;
+use crate::kit::node::OwnedNode;
+use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::wait_until;
 use crate::participant::Participant;
 
-const READY: &str = "ready";
+const READY_NODE: &str = "ready";
 
 /// Lets members begin when all of them are there, and end when all of them have done their work. It uses the same nodes as Curator's
 /// `DistributedDoubleBarrier`.
@@ -60,7 +60,7 @@ const READY: &str = "ready";
 /// path can be used again. Each [`enter`](Self::enter) is a member of its own, also within one process. Children that are not named by a
 /// UUID, as members are, do not count. A clone is the same instance.
 ///
-/// The last member to [`leave`](Inside::leave) deletes the persistent node `<path>/ready`. If that member
+/// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node `<path>/ready`. If that member
 /// crashes, times out or is dropped instead, the node remains, as in Curator. The next member deletes
 /// it and is not admitted by it.
 ///
@@ -83,16 +83,19 @@ impl DistributedDoubleBarrier {
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`BadMembers`](ErrorKind::BadMembers): there are to be none.
+    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`InvalidArgument`](ErrorKind::InvalidArgument): there are to be none.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, members: u32) -> Result<Self, Error> {
         let path = path.into_path();
-        let checked = ZPathBuf::new(&*path);
+        let parsed = ZPathBuf::new(&*path);
         if members == 0 {
-            return Err(Error::new(&*path, ErrorKind::BadMembers(NO_MEMBERS)));
+            return Err(Error::new(
+                &*path,
+                ErrorKind::InvalidArgument(NO_MEMBERS_MESSAGE),
+            ));
         }
         Ok(Self {
-            client: patient(client),
-            path: checked.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
+            client: with_unlimited_retry(client),
+            path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
             members: usize::try_from(members).unwrap_or(usize::MAX),
         })
     }
@@ -102,7 +105,7 @@ impl DistributedDoubleBarrier {
         self.path.as_path()
     }
 
-    /// All who are there, first come first. [`holds`](Participant::holds) is whether it is inside, or about to be; the others wait for
+    /// All who are there, first come first. [`is_holder`](Participant::is_holder) is whether it is inside, or about to be; the others wait for
     /// `ready`.
     ///
     /// # Errors
@@ -113,16 +116,16 @@ impl DistributedDoubleBarrier {
     ///
     /// Safe.
     pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
-        let children = read(&asking(&self.client), self.path()).await;
-        let mut children = children.map_err(|error| Error::failed(self.path(), error))?;
-        let is_open = somebody_inside(&children).is_some();
+        let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
+        let mut children = children.map_err(|error| Error::from_client(self.path(), error))?;
+        let is_open = find_entered_member(&children).is_some();
         children.retain(|name, _| is_member(name));
         let mut members: Vec<_> = children.into_iter().collect();
         members.sort_by_key(|(_, member)| member.stat.czxid);
-        let path = |name: &str| ZPathBuf::new(self.child(name)).expect("a server named it");
+        let path = |name: &str| ZPathBuf::new(self.child_path(name)).expect("a server named it");
         let members = members.into_iter().enumerate();
         let participants = members.map(|(position, (name, member))| {
-            let waits_for = (!is_open).then(|| path(READY));
+            let waits_for = (!is_open).then(|| path(READY_NODE));
             Participant::new(path(&name), position, waits_for, member.data, &member.stat)
         });
         Ok(participants.collect())
@@ -137,10 +140,10 @@ impl DistributedDoubleBarrier {
     /// # Cancellation
     ///
     /// Safe: this member does not count any more. If the others were let in just before, they do not wait for it.
-    pub async fn enter(&self) -> Result<Inside, Error> {
+    pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
         loop {
-            if let Some(inside) = self.enter_with(&Patience::default()).await? {
-                return Ok(inside);
+            if let Some(guard) = self.enter_with(&WaitTimeout::default()).await? {
+                return Ok(guard);
             }
         }
     }
@@ -155,151 +158,166 @@ impl DistributedDoubleBarrier {
     /// # Cancellation
     ///
     /// As [`enter`](Self::enter).
-    pub async fn enter_timeout(&self, limit: Duration) -> Result<Option<Inside>, Error> {
-        self.enter_with(&Patience::of(limit)).await
+    pub async fn enter_timeout(
+        &self,
+        timeout: Duration,
+    ) -> Result<Option<DoubleBarrierGuard>, Error> {
+        self.enter_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn enter_with(&self, patience: &Patience) -> Result<Option<Inside>, Error> {
+    async fn enter_with(
+        &self,
+        deadline: &WaitTimeout,
+    ) -> Result<Option<DoubleBarrierGuard>, Error> {
         let entering = async {
             loop {
-                match self.attempt(patience).await {
+                match self.try_enter(deadline).await {
                     // The node is gone, by itself or by somebody: begin again with another one.
-                    Err(Setback::SessionEnded | Setback::NodeGone) => {}
-                    Err(setback) if may_pass(&self.client, &setback).await => {}
+                    Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
+                    Err(error) if should_retry(&self.client, &error).await => {}
                     entered => return entered,
                 }
             }
         };
-        let entered = patience.limit(Connection::new(&self.client), entering);
+        let entered = deadline.run(ConnectionMonitor::new(&self.client), entering);
         let entered = entered.await.unwrap_or(Ok(None));
-        entered.map_err(|setback| Error::setback(self.path(), setback))
+        entered.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
     /// Enters with one node.
-    async fn attempt(&self, patience: &Patience) -> Result<Option<Inside>, Setback> {
-        let connection = Connection::new(&self.client);
-        let watch = self.client.watch(self.child(READY)).send().await?;
-        let node = OwnNode::create_unique(&self.client, self.path()).await?;
-        let mut announced = Announcement {
+    async fn try_enter(
+        &self,
+        deadline: &WaitTimeout,
+    ) -> Result<Option<DoubleBarrierGuard>, AttemptError> {
+        let connection = ConnectionMonitor::new(&self.client);
+        let watch = self
+            .client
+            .watch(self.child_path(READY_NODE))
+            .send()
+            .await?;
+        let node = OwnedNode::create_unique(&self.client, self.path()).await?;
+        let mut ready_watch = ReadyWatch {
             watch,
-            missed: false,
+            may_have_missed: false,
         };
         // An announcement from before this member was there is not for it, unless `ready` is there still. Servers before 3.9 do not say
         // when it was.
-        let since = node.stat().czxid;
-        let mut perhaps = false;
-        let mut is_in = announced.has_come(&connection, |event| {
-            perhaps |= event.zxid.is_none();
-            event.zxid.is_some_and(|zxid| zxid > since)
+        let czxid = node.stat().czxid;
+        let mut maybe_ready = false;
+        let mut has_entered = ready_watch.poll_created(&connection, |event| {
+            maybe_ready |= event.zxid.is_none();
+            event.zxid.is_some_and(|zxid| zxid > czxid)
         })?;
-        is_in |= node.stat().version != 0;
-        while !is_in {
+        has_entered |= node.stat().version != 0;
+        while !has_entered {
             let list = self.client.get_children(self.path()).watch().send().await;
             let (names, changed) = match list {
                 Ok((children, changed)) => (children.names, changed),
-                Err(error) if error.is_no_node() => return Err(Setback::NodeGone),
+                Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
                 Err(error) => return Err(error.into()),
             };
-            if announced.has_come(&connection, |_| true)? {
+            if ready_watch.poll_created(&connection, |_| true)? {
                 break;
             }
             if !names.iter().any(|name| name == node.name()) {
-                return Err(Setback::NodeGone);
+                return Err(AttemptError::NodeGone);
             }
-            if names.iter().any(|name| name == READY) {
-                if self.joins(&node).await? {
+            if names.iter().any(|name| name == READY_NODE) {
+                if self.try_enter_open_round(&node).await? {
                     break;
                 }
                 continue;
             }
-            if perhaps || (announced.missed && self.is_counted(&node).await?) {
+            if maybe_ready || (ready_watch.may_have_missed && self.is_counted(&node).await?) {
                 break;
             }
-            announced.missed = false;
+            ready_watch.may_have_missed = false;
             if names.iter().filter(|name| is_member(name)).count() >= self.members {
-                if self.announce(&node).await? {
+                if self.try_open_round(&node).await? {
                     break;
                 }
                 // Where the answer was lost, the own node tells.
-                announced.missed = true;
+                ready_watch.may_have_missed = true;
                 continue;
             }
             tokio::select! {
                 biased;
-                come = announced.next(&connection) => is_in = come?,
+                was_created = ready_watch.next(&connection) => has_entered = was_created?,
                 _ = changed => {}
-                () = patience.over() => {
-                    if !node.delete_unwritten(&connection).await? {
+                () = deadline.expired() => {
+                    if !node.delete_if_unmodified(&connection).await? {
                         break;
                     }
                     // Members of Curator let others in without a look at their nodes.
-                    if announced.has_come(&connection, |_| true)? {
-                        return Err(Setback::NodeGone);
+                    if ready_watch.poll_created(&connection, |_| true)? {
+                        return Err(AttemptError::NodeGone);
                     }
                     return Ok(None);
                 }
             }
         }
-        Ok(Some(Inside {
+        Ok(Some(DoubleBarrierGuard {
             barrier: self.clone(),
             node,
             connection,
         }))
     }
 
-    fn child(&self, name: &str) -> String {
-        child(self.path(), name)
+    fn child_path(&self, name: &str) -> String {
+        child_path(self.path(), name)
     }
 
     /// Whether the others were let in together with this member.
-    async fn is_counted(&self, node: &OwnNode) -> Result<bool, Setback> {
+    async fn is_counted(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         match self.client.get_data(node.path()).send().await {
             Ok(node) => Ok(node.stat.version != 0),
-            Err(error) if error.is_no_node() => Err(Setback::NodeGone),
+            Err(error) if error.is_no_node() => Err(AttemptError::NodeGone),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Enters if the `ready` that is there lets this member in. If it lets nobody in, it is deleted. After false look again.
-    async fn joins(&self, node: &OwnNode) -> Result<bool, Setback> {
-        let children = read(&self.client, self.path()).await?;
-        let Some(ready) = children.get(READY) else {
+    async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
+        let children = read_children(&self.client, self.path()).await?;
+        let Some(ready) = children.get(READY_NODE) else {
             return Ok(false);
         };
         if node.stat().czxid < ready.stat.mzxid {
             return Ok(true);
         }
-        let own = children.get(node.name()).ok_or(Setback::NodeGone)?;
-        let Some(inside) = somebody_inside(&children) else {
+        let own_node = children.get(node.name()).ok_or(AttemptError::NodeGone)?;
+        let Some(entered_member) = find_entered_member(&children) else {
             tracing::info!(path = %self.path, "members that have all died left `ready` behind: it is deleted");
-            let mut delete = self.client.multi();
+            let mut multi = self.client.multi();
             // An announcement that replaces `ready` writes to this member's node.
-            delete.check(node.path()).version(own.stat.version);
-            let _ = delete.delete(self.child(READY)).version(ready.stat.version);
-            settled(&self.client, delete.commit().await).await?;
+            multi.check(node.path()).version(own_node.stat.version);
+            let _ = multi
+                .delete(self.child_path(READY_NODE))
+                .version(ready.stat.version);
+            check_committed(&self.client, multi.commit().await).await?;
             return Ok(false);
         };
-        let mut join = self.client.multi();
-        join.check(node.path());
-        join.check(self.child(inside));
-        join.set_data(self.child(READY), ready.data.clone());
-        settled(&self.client, join.commit().await).await
+        let mut multi = self.client.multi();
+        multi.check(node.path());
+        multi.check(self.child_path(entered_member));
+        multi.set_data(self.child_path(READY_NODE), ready.data.clone());
+        check_committed(&self.client, multi.commit().await).await
     }
 
     /// Lets all in; false if they are too few by now, if somebody else did, or if the answer was lost.
-    async fn announce(&self, node: &OwnNode) -> Result<bool, Setback> {
-        let mut children = read(&self.client, self.path()).await?;
-        let is_open = children.contains_key(READY);
+    async fn try_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
+        let mut children = read_children(&self.client, self.path()).await?;
+        let is_open = children.contains_key(READY_NODE);
         children.retain(|name, _| is_member(name));
         if is_open || children.len() < self.members {
             return Ok(false);
         }
         if !children.contains_key(node.name()) {
-            return Err(Setback::NodeGone);
+            return Err(AttemptError::NodeGone);
         }
         let mut parent = match self.client.get_data(self.path()).send().await {
             Ok(parent) => Some(parent),
-            Err(error) if error.is_no_node() => return Err(Setback::NodeGone),
+            Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
             Err(error) => return Err(error.into()),
         };
         loop {
@@ -311,18 +329,18 @@ impl DistributedDoubleBarrier {
                     .version(parent.stat.version);
             }
             for (name, member) in &children {
-                let written = multi.set_data(self.child(name), member.data.clone());
-                let _ = written.version(member.stat.version);
+                let write = multi.set_data(self.child_path(name), member.data.clone());
+                let _ = write.version(member.stat.version);
             }
-            multi.create(self.child(READY), self.client.default_data());
-            let announced = multi.commit().await;
+            multi.create(self.child_path(READY_NODE), self.client.default_data());
+            let committed = multi.commit().await;
             // An ACL or a schema may forbid writing to the path, which Curator never does.
-            let is_denied = announced.as_ref().is_err_and(|failed| {
+            let is_denied = committed.as_ref().is_err_and(|failed| {
                 let error = failed.error();
-                failed.failed() == Some(0) && !error.is_bad_version() && !error.is_no_node()
+                failed.failed_index() == Some(0) && !error.is_bad_version() && !error.is_no_node()
             });
             if !is_denied || parent.take().is_none() {
-                return settled(&self.client, announced).await;
+                return check_committed(&self.client, committed).await;
             }
         }
     }
@@ -334,37 +352,37 @@ fn is_member(name: &str) -> bool {
 }
 
 /// A member that is inside: it is older than the last write to `ready`.
-fn somebody_inside(children: &Children) -> Option<&str> {
-    let written = children.get(READY)?.stat.mzxid;
+fn find_entered_member(children: &ChildMap) -> Option<&str> {
+    let ready_mzxid = children.get(READY_NODE)?.stat.mzxid;
     let mut members = children.iter().filter(|(name, _)| is_member(name));
-    let inside = members.find(|(_, member)| member.stat.czxid < written);
-    inside.map(|(name, _)| name.as_str())
+    let entered_member = members.find(|(_, member)| member.stat.czxid < ready_mzxid);
+    entered_member.map(|(name, _)| name.as_str())
 }
 
 /// Tells of the creation of `ready`, also if it is gone again.
-struct Announcement {
+struct ReadyWatch {
     watch: PersistentWatch,
     /// There may have been one that this watch did not tell of.
-    missed: bool,
+    may_have_missed: bool,
 }
 
-impl Announcement {
+impl ReadyWatch {
     /// Whether it has come already, among the events that count.
-    fn has_come(
+    fn poll_created(
         &mut self,
-        connection: &Connection,
-        mut counts: impl FnMut(&WatchedEvent) -> bool,
-    ) -> Result<bool, Setback> {
-        let mut come = false;
-        while let Some(event) = self.at_once() {
+        connection: &ConnectionMonitor,
+        mut is_relevant: impl FnMut(&WatchedEvent) -> bool,
+    ) -> Result<bool, AttemptError> {
+        let mut was_created = false;
+        while let Some(event) = self.try_next() {
             let created = self.is_created(event.as_ref(), connection)?;
-            come |= created && event.as_ref().is_some_and(&mut counts);
+            was_created |= created && event.as_ref().is_some_and(&mut is_relevant);
         }
-        Ok(come)
+        Ok(was_created)
     }
 
     /// An event that has come already, or the end.
-    fn at_once(&mut self) -> Option<Option<WatchedEvent>> {
+    fn try_next(&mut self) -> Option<Option<WatchedEvent>> {
         match pin!(self.watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(event) => Some(event),
             Poll::Pending => None,
@@ -372,7 +390,7 @@ impl Announcement {
     }
 
     /// Waits for the next event.
-    async fn next(&mut self, connection: &Connection) -> Result<bool, Setback> {
+    async fn next(&mut self, connection: &ConnectionMonitor) -> Result<bool, AttemptError> {
         let event = self.watch.next().await;
         self.is_created(event.as_ref(), connection)
     }
@@ -380,15 +398,15 @@ impl Announcement {
     fn is_created(
         &mut self,
         event: Option<&WatchedEvent>,
-        connection: &Connection,
-    ) -> Result<bool, Setback> {
+        connection: &ConnectionMonitor,
+    ) -> Result<bool, AttemptError> {
         match event.map(|event| event.kind) {
-            Some(EventKind::End) | None => Err(match connection.now() {
-                ConnectionState::Closed => Setback::Closed,
-                _ => Setback::SessionEnded,
+            Some(EventKind::Closed) | None => Err(match connection.state() {
+                ConnectionState::Closed => AttemptError::Closed,
+                _ => AttemptError::SessionEnded,
             }),
             kind => {
-                self.missed |= kind == Some(EventKind::Gap);
+                self.may_have_missed |= kind == Some(EventKind::Gap);
                 Ok(kind == Some(EventKind::Created))
             }
         }
@@ -398,13 +416,13 @@ impl Announcement {
 /// A member that has entered a [`DistributedDoubleBarrier`]. Dropped, it leaves in the background, without waiting for the others.
 #[derive(Debug)]
 #[must_use = "a member that is dropped leaves at once"]
-pub struct Inside {
+pub struct DoubleBarrierGuard {
     barrier: DistributedDoubleBarrier,
-    node: OwnNode,
-    connection: Connection,
+    node: OwnedNode,
+    connection: ConnectionMonitor,
 }
 
-impl Inside {
+impl DoubleBarrierGuard {
     /// Leaves, and waits until all others who are inside now have left, too. Members that have died do not keep anybody.
     ///
     /// # Errors
@@ -417,7 +435,7 @@ impl Inside {
     ///
     /// Safe: it has left, or leaves in the background. Whether the others have is not known then.
     pub async fn leave(self) -> Result<(), Error> {
-        self.leave_with(&Patience::default()).await.map(drop)
+        self.leave_with(&WaitTimeout::default()).await.map(drop)
     }
 
     /// The same for a limited time; false if others are still inside then, or if there is no connection. This member has left all the
@@ -430,37 +448,37 @@ impl Inside {
     /// # Cancellation
     ///
     /// As [`leave`](Self::leave).
-    pub async fn leave_timeout(self, limit: Duration) -> Result<bool, Error> {
-        self.leave_with(&Patience::of(limit)).await
+    pub async fn leave_timeout(self, timeout: Duration) -> Result<bool, Error> {
+        self.leave_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn leave_with(&self, patience: &Patience) -> Result<bool, Error> {
-        let leaving = self.leave_with_others(patience);
-        let left = patience.limit(Connection::new(&self.barrier.client), leaving);
-        left.await.unwrap_or(Ok(false)).map_err(|setback| {
+    async fn leave_with(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
+        let leaving = self.leave_with_others(deadline);
+        let left = deadline.run(ConnectionMonitor::new(&self.barrier.client), leaving);
+        left.await.unwrap_or(Ok(false)).map_err(|error| {
             let path = self.barrier.path.clone();
-            match setback {
-                Setback::SessionEnded => Error::lost(path, Loss::SessionEnded),
-                setback => Error::setback(path, setback),
+            match error {
+                AttemptError::SessionEnded => Error::lost(path, LossReason::SessionEnded),
+                error => Error::from_attempt(path, error),
             }
         })
     }
 
     /// As Curator's members do, so that few are woken in vain: the first by name stays to the end and waits for the last one, the
     /// others leave at once and wait for the first.
-    async fn leave_with_others(&self, patience: &Patience) -> Result<bool, Setback> {
-        let (client, own) = (&self.barrier.client, self.node.name());
-        let (mut inside, _) = self.members().await?;
-        if !inside.iter().any(|name| name == own) {
-            return Err(self.loss());
+    async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
+        let (client, own_name) = (&self.barrier.client, self.node.name());
+        let (mut remaining, _) = self.list_members().await?;
+        if !remaining.iter().any(|name| name == own_name) {
+            return Err(self.loss_error());
         }
         let mut has_left = false;
         loop {
-            let others: Vec<_> = inside.iter().filter(|name| *name != own).collect();
+            let others: Vec<_> = remaining.iter().filter(|name| *name != own_name).collect();
             let (Some(first), Some(last)) = (others.first(), others.last()) else {
                 break;
             };
-            let awaited = if has_left || own > first.as_str() {
+            let awaited = if has_left || own_name > first.as_str() {
                 if !has_left {
                     self.node.delete(&self.connection).await?;
                     has_left = true;
@@ -469,11 +487,11 @@ impl Inside {
             } else {
                 last
             };
-            let node = ZPathBuf::new(self.barrier.child(awaited)).expect("a server named it");
+            let node = ZPathBuf::new(self.barrier.child_path(awaited)).expect("a server named it");
             tokio::select! {
                 biased;
-                gone = until::node(client, node.as_path(), |node| node.is_none().then_some(())) => gone?,
-                () = patience.over() => {
+                deleted = wait_until::node(client, node.as_path(), |node| node.is_none().then_some(())) => deleted?,
+                () = deadline.expired() => {
                     if !has_left {
                         self.node.delete(&self.connection).await?;
                     }
@@ -481,18 +499,18 @@ impl Inside {
                 }
             }
             // Who comes from now on is not waited for: he may belong to the next use.
-            let (now, _) = self.members().await?;
-            inside.retain(|name| now.contains(name));
-            if !has_left && !now.iter().any(|name| name == own) {
-                return Err(self.loss());
+            let (current, _) = self.list_members().await?;
+            remaining.retain(|name| current.contains(name));
+            if !has_left && !current.iter().any(|name| name == own_name) {
+                return Err(self.loss_error());
             }
         }
-        self.close(has_left).await?;
+        self.finish_leave(has_left).await?;
         Ok(true)
     }
 
     /// Returns the sorted names of the members, and the data version of the barrier's path.
-    async fn members(&self) -> Result<(Vec<String>, i32), Setback> {
+    async fn list_members(&self) -> Result<(Vec<String>, i32), AttemptError> {
         let client = &self.barrier.client;
         let (mut names, round) = match client.get_children(self.barrier.path()).send().await {
             Ok(children) => (children.names, children.stat.version),
@@ -504,19 +522,19 @@ impl Inside {
         Ok((names, round))
     }
 
-    fn loss(&self) -> Setback {
-        self.node.forget();
-        match self.connection.now() {
-            ConnectionState::Closed => Setback::Closed,
-            now if now.session() == Some(self.node.session()) => Setback::NodeGone,
-            _ => Setback::SessionEnded,
+    fn loss_error(&self) -> AttemptError {
+        self.node.mark_gone();
+        match self.connection.state() {
+            ConnectionState::Closed => AttemptError::Closed,
+            state if state.session() == Some(self.node.session()) => AttemptError::NodeGone,
+            _ => AttemptError::SessionEnded,
         }
     }
 
     /// Leaves, if not before; whoever is the last one inside deletes `ready`, which lets in all who come while it is there.
-    async fn close(&self, has_left: bool) -> Result<(), Setback> {
+    async fn finish_leave(&self, has_left: bool) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
-        let ready = self.barrier.child(READY);
+        let ready = self.barrier.child_path(READY_NODE);
         loop {
             // First its version, then who is there: whoever enters in between changes the version.
             let version = match client.get_data(&ready).send().await {
@@ -524,20 +542,20 @@ impl Inside {
                 Err(error) if error.is_no_node() => None,
                 Err(error) => return Err(error.into()),
             };
-            let (members, round) = self.members().await?;
+            let (members, round) = self.list_members().await?;
             let is_last = members.iter().all(|name| name == self.node.name());
             let (Some(version), true) = (version, is_last) else {
                 break;
             };
-            let mut last = client.multi();
-            let _ = last.delete(&ready).version(version);
+            let mut multi = client.multi();
+            let _ = multi.delete(&ready).version(version);
             if members.is_empty() {
-                last.check(self.barrier.path()).version(round);
+                multi.check(self.barrier.path()).version(round);
             } else {
-                last.delete(self.node.path());
+                multi.delete(self.node.path());
             }
-            if settled(client, last.commit().await).await? {
-                self.node.forget();
+            if check_committed(client, multi.commit().await).await? {
+                self.node.mark_gone();
                 return Ok(());
             }
         }
@@ -546,7 +564,7 @@ impl Inside {
         }
         match self.node.delete(&self.connection).await {
             // It went with `ready`, and the answer was lost.
-            Err(Setback::NodeGone) => Ok(()),
+            Err(AttemptError::NodeGone) => Ok(()),
             left => left,
         }
     }

@@ -11,11 +11,11 @@ use zk_client::{Client, ZPathBuf};
 use super::Instances;
 use super::instance::{self, ServiceInstance};
 use crate::error::Error;
-use crate::kit::mirror::difference::Difference;
-use crate::kit::mirror::node::CachedNode;
-use crate::kit::mirror::tree::Tree;
-use crate::kit::mirror::{CacheState, Mirror, MirrorWatcher, Scope};
-use crate::kit::series::{Series, stream};
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::tree_cache::diff::TreeDiff;
+use crate::kit::tree_cache::node::CachedNode;
+use crate::kit::tree_cache::tree::Tree;
+use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
 /// The instances of a service, in the memory of this process. From [`ServiceDiscovery::cache`](crate::ServiceDiscovery::cache).
 ///
@@ -28,7 +28,7 @@ use crate::kit::series::{Series, stream};
 ///
 /// let discovery = ServiceDiscovery::new(&client, "/services")?;
 /// let web = discovery.cache("web")?;
-/// web.live().await?; // whoever is registered is there
+/// web.wait_live().await?; // whoever is registered is there
 /// assert!(web.instances().is_empty());
 ///
 /// let mut changes = web.changes();
@@ -53,14 +53,14 @@ use crate::kit::series::{Series, stream};
 #[must_use = "a cache that is dropped ends"]
 #[doc(alias = "ServiceCacheBuilder")]
 pub struct ServiceCache<T = Value> {
-    mirror: Mirror,
+    tree_cache: TreeCache,
     view: Arc<Mutex<View<T>>>,
 }
 
 impl<T> Clone for ServiceCache<T> {
     fn clone(&self) -> Self {
         Self {
-            mirror: self.mirror.clone(),
+            tree_cache: self.tree_cache.clone(),
             view: Arc::clone(&self.view),
         }
     }
@@ -69,7 +69,7 @@ impl<T> Clone for ServiceCache<T> {
 impl<T> fmt::Debug for ServiceCache<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServiceCache")
-            .field("path", self.mirror.watcher().path())
+            .field("path", self.tree_cache.watcher().path())
             .finish_non_exhaustive()
     }
 }
@@ -77,80 +77,80 @@ impl<T> fmt::Debug for ServiceCache<T> {
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Needs a runtime.
     pub(super) fn start(client: &Client, service: ZPathBuf) -> Self {
-        let scope = Scope {
+        let scope = CacheScope {
             path: service,
-            depth: 1,
-            has_data: true,
-            keeps_replaced: true,
+            max_depth: 1,
+            cache_data: true,
+            keep_replaced: true,
         };
-        let mirror = Mirror::start(client, scope);
-        let view = View::new(mirror.watcher());
+        let tree_cache = TreeCache::start(client, scope);
+        let view = View::new(tree_cache.watcher());
         Self {
-            mirror,
+            tree_cache,
             view: Arc::new(Mutex::new(view)),
         }
     }
 
     /// Whether it is equal to the server, at this moment.
     pub fn state(&self) -> CacheState {
-        self.mirror.watcher().state()
+        self.tree_cache.watcher().state()
     }
 
     /// Waits until everybody who is registered is there: at the start, and after a lost connection.
     ///
     /// # Errors
     ///
-    /// As [`CuratorCache::live`](crate::CuratorCache::live).
+    /// As [`CuratorCache::wait_live`](crate::CuratorCache::wait_live).
     ///
     /// # Cancellation
     ///
     /// Safe.
     #[doc(alias("start", "startImmediate"))]
-    pub async fn live(&self) -> Result<(), Error> {
-        self.mirror.watcher().live().await
+    pub async fn wait_live(&self) -> Result<(), Error> {
+        self.tree_cache.watcher().wait_live().await
     }
 
     /// Waits until it was live once.
-    pub(super) async fn loaded(&self) -> Result<(), Error> {
-        self.mirror.watcher().loaded().await
+    pub(super) async fn wait_loaded(&self) -> Result<(), Error> {
+        self.tree_cache.watcher().wait_loaded().await
     }
 
     /// Waits until it has every change that was made before this was called, by whatever client.
     ///
     /// # Errors
     ///
-    /// As [`live`](Self::live).
+    /// As [`wait_live`](Self::wait_live).
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn catch_up(&self) -> Result<(), Error> {
-        self.mirror.catch_up().await
+    pub async fn sync(&self) -> Result<(), Error> {
+        self.tree_cache.sync().await
     }
 
     /// Who is there, in the order of their ids. This asks no server, and copies no instance.
     #[doc(alias = "getInstances")]
     pub fn instances(&self) -> Instances<T> {
-        self.with(|view| view.instances.clone())
+        self.with_view(|view| view.instances.clone())
     }
 
     /// Nodes that hold no instance, or another payload than `T`, in the order of their names. They are left out everywhere else, and each has
     /// a warning in the log.
-    pub fn unreadable(&self) -> Vec<Error> {
-        self.with(|view| {
+    pub fn invalid_instances(&self) -> Vec<Error> {
+        self.with_view(|view| {
             let errors = view
-                .known
+                .nodes
                 .values()
-                .filter_map(|known| known.read.clone().err());
+                .filter_map(|node| node.parsed.clone().err());
             errors.collect()
         })
     }
 
     /// Looks at what is there now.
-    fn with<R>(&self, look: impl FnOnce(&View<T>) -> R) -> R {
+    fn with_view<R>(&self, f: impl FnOnce(&View<T>) -> R) -> R {
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
-        view.catch_up();
-        look(&view)
+        view.refresh();
+        f(&view)
     }
 
     /// Follows the instances: a stream of one's own that yields all who are there first, and then who comes and goes, through lost connections
@@ -158,14 +158,14 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// something else than before.
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> ServiceChanges<T> {
-        let view = View::new(self.mirror.watcher());
-        let follower = Follower {
+        let view = View::new(self.tree_cache.watcher());
+        let state = ChangesState {
             view,
-            _keeps: self.mirror.clone(),
+            _tree_cache: self.tree_cache.clone(),
             is_first: true,
         };
         ServiceChanges {
-            items: Series::new(Some(follower), |follower| Box::pin(next_change(follower))),
+            items: Unfold::new(Some(state), |state| Box::pin(next_change(state))),
         }
     }
 }
@@ -185,7 +185,7 @@ pub struct ServiceChange<T = Value> {
 }
 
 impl<T> ServiceChange<T> {
-    fn none() -> Self {
+    fn empty() -> Self {
         Self {
             added: Vec::new(),
             removed: Vec::new(),
@@ -194,7 +194,7 @@ impl<T> ServiceChange<T> {
         }
     }
 
-    fn is_none(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.added.is_empty() && self.removed.is_empty() && self.changed.is_empty()
     }
 }
@@ -204,7 +204,7 @@ impl<T> ServiceChange<T> {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ServiceChanges<T = Value> {
-    items: Series<Option<Follower<T>>, Result<ServiceChange<T>, Error>>,
+    items: Unfold<Option<ChangesState<T>>, Result<ServiceChange<T>, Error>>,
 }
 
 stream! {
@@ -213,27 +213,27 @@ stream! {
 }
 
 /// What the reader of a stream was told.
-struct Follower<T> {
+struct ChangesState<T> {
     view: View<T>,
-    _keeps: Mirror,
+    _tree_cache: TreeCache,
     is_first: bool,
 }
 
 async fn next_change<T: DeserializeOwned>(
-    follower: Option<Follower<T>>,
-) -> Option<(Result<ServiceChange<T>, Error>, Option<Follower<T>>)> {
-    let mut follower = follower?;
+    state: Option<ChangesState<T>>,
+) -> Option<(Result<ServiceChange<T>, Error>, Option<ChangesState<T>>)> {
+    let mut state = state?;
     loop {
-        let (mut change, is_live) = follower.view.catch_up();
-        if follower.is_first && is_live || !follower.is_first && !change.is_none() {
-            change.instances = follower.view.instances.clone();
-            if std::mem::take(&mut follower.is_first) {
+        let (mut change, is_live) = state.view.refresh();
+        if state.is_first && is_live || !state.is_first && !change.is_empty() {
+            change.instances = state.view.instances.clone();
+            if std::mem::take(&mut state.is_first) {
                 change.added = change.instances.clone();
             }
-            return Some((Ok(change), Some(follower)));
+            return Some((Ok(change), Some(state)));
         }
-        if !follower.view.watcher.changed().await {
-            let closed = follower.view.watcher.client_closed()?;
+        if !state.view.watcher.changed().await {
+            let closed = state.view.watcher.error_if_client_closed()?;
             return Some((Err(closed), None));
         }
     }
@@ -241,24 +241,24 @@ async fn next_change<T: DeserializeOwned>(
 
 /// The instances as somebody saw them last.
 struct View<T> {
-    watcher: MirrorWatcher,
-    seen: Tree,
-    known: BTreeMap<String, Known<T>>,
+    watcher: TreeCacheWatcher,
+    last_tree: Tree,
+    nodes: BTreeMap<String, ParsedNode<T>>,
     instances: Instances<T>,
 }
 
 /// A node that is not empty.
-struct Known<T> {
+struct ParsedNode<T> {
     node: CachedNode,
-    read: Result<Arc<ServiceInstance<T>>, Error>,
+    parsed: Result<Arc<ServiceInstance<T>>, Error>,
 }
 
 impl<T> View<T> {
-    fn new(watcher: &MirrorWatcher) -> Self {
+    fn new(watcher: &TreeCacheWatcher) -> Self {
         Self {
             watcher: watcher.clone(),
-            seen: Tree::new(watcher.path().as_path()),
-            known: BTreeMap::new(),
+            last_tree: Tree::new(watcher.path().as_path()),
+            nodes: BTreeMap::new(),
             instances: Vec::new(),
         }
     }
@@ -266,55 +266,62 @@ impl<T> View<T> {
 
 impl<T: DeserializeOwned> View<T> {
     /// Reads what is new, and says what is different for clients; and whether this is all that the server has.
-    fn catch_up(&mut self) -> (ServiceChange<T>, bool) {
-        let look = self.watcher.look();
-        let Difference { deleted, set } = Difference::between(&self.seen, &look.tree);
-        let mut change = ServiceChange::none();
+    fn refresh(&mut self) -> (ServiceChange<T>, bool) {
+        let snapshot = self.watcher.snapshot();
+        let TreeDiff {
+            deleted,
+            upserted: set,
+        } = TreeDiff::between(&self.last_tree, &snapshot.tree);
+        let mut change = ServiceChange::empty();
         let service = self.watcher.path().clone();
         // The service's own node is in the tree, too.
         let is_instance = |node: &CachedNode| node.path() != service;
-        let mut before = BTreeMap::new();
+        let mut previous = BTreeMap::new();
         for node in deleted.into_iter().filter(is_instance) {
-            before.insert(node.name().to_owned(), self.known.remove(node.name()));
+            previous.insert(node.name().to_owned(), self.nodes.remove(node.name()));
         }
         for node in set.into_iter().map(|(_, node)| node).filter(is_instance) {
             let name = node.name().to_owned();
-            let was = self.known.remove(&name);
-            let was = before.entry(name.clone()).or_insert(was);
-            let same = was.as_ref().filter(|was| was.node.data() == node.data());
-            let read = match same {
-                Some(same) => Some(same.read.clone()),
+            let old = self.nodes.remove(&name);
+            let old = previous.entry(name.clone()).or_insert(old);
+            let unchanged = old.as_ref().filter(|old| old.node.data() == node.data());
+            let parsed = match unchanged {
+                Some(unchanged) => Some(unchanged.parsed.clone()),
                 None => {
-                    let read = instance::read(service.as_path(), &name, node.data());
-                    read.map(|read| {
-                        read.map(Arc::new)
+                    let parsed = instance::deserialize(service.as_path(), &name, node.data());
+                    parsed.map(|parsed| {
+                        parsed
+                            .map(Arc::new)
                             .inspect_err(|error| tracing::warn!(%error, "it is left out"))
                     })
                 }
             };
-            if let Some(read) = read {
-                self.known.insert(name, Known { node, read });
+            if let Some(parsed) = parsed {
+                self.nodes.insert(name, ParsedNode { node, parsed });
             }
         }
-        for (name, was) in before {
-            let was = was.and_then(|was| was.read.ok());
-            let now = self.known.get(&name).and_then(|now| now.read.clone().ok());
-            match (was, now) {
-                (Some(was), Some(now)) if Arc::ptr_eq(&was, &now) => {}
-                (Some(_), Some(now)) => change.changed.push(now),
-                (Some(was), None) => change.removed.push(was),
-                (None, Some(now)) => change.added.push(now),
+        for (name, old) in previous {
+            let old = old.and_then(|old| old.parsed.ok());
+            let new = self
+                .nodes
+                .get(&name)
+                .and_then(|new| new.parsed.clone().ok());
+            match (old, new) {
+                (Some(old), Some(new)) if Arc::ptr_eq(&old, &new) => {}
+                (Some(_), Some(new)) => change.changed.push(new),
+                (Some(old), None) => change.removed.push(old),
+                (None, Some(new)) => change.added.push(new),
                 (None, None) => {}
             }
         }
-        if !change.is_none() {
+        if !change.is_empty() {
             let all = self
-                .known
+                .nodes
                 .values()
-                .filter_map(|known| known.read.as_ref().ok());
+                .filter_map(|node| node.parsed.as_ref().ok());
             self.instances = all.cloned().collect();
         }
-        self.seen = look.tree;
-        (change, look.is_live)
+        self.last_tree = snapshot.tree;
+        (change, snapshot.is_live)
     }
 }

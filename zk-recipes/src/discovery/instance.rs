@@ -11,7 +11,7 @@ use zk_client::protected::random_id;
 
 use super::uri_spec::UriSpec;
 use crate::error::{Error, ErrorKind};
-use crate::kit::listing::child;
+use crate::kit::children::child_path;
 
 /// One of the processes that offer a service. As JSON it is what Curator writes.
 ///
@@ -104,7 +104,7 @@ impl<T> ServiceInstance<T> {
                 port: None,
                 ssl_port: None,
                 payload: None,
-                registered_ms: ms(SystemTime::now()),
+                registered_ms: to_epoch_millis(SystemTime::now()),
                 service_type: ServiceType::Dynamic,
                 uri_spec: None,
                 enabled: true,
@@ -128,7 +128,7 @@ impl<T> ServiceInstance<T> {
     }
 
     /// Which of the registrations with this id it is: a process that starts again makes another one.
-    pub(super) fn registration(&self) -> (&str, i64) {
+    pub(super) fn registration_key(&self) -> (&str, i64) {
         (&self.id, self.registered_ms)
     }
 
@@ -150,7 +150,7 @@ impl<T> ServiceInstance<T> {
     /// The same with values for variables of one's own. They come before those that the instance has.
     pub fn uri_with(&self, value: impl Fn(&str) -> Option<String>) -> Option<String> {
         let spec = self.uri_spec.as_ref()?;
-        Some(spec.fill(|name| value(name).or_else(|| self.variable(name))))
+        Some(spec.expand(|name| value(name).or_else(|| self.variable(name))))
     }
 
     /// What a variable stands for.
@@ -178,14 +178,14 @@ impl<T> ServiceInstance<T> {
         }
     }
 
-    fn map<P>(self, map: impl FnOnce(T) -> P) -> ServiceInstance<P> {
+    fn map_payload<P>(self, map_payload: impl FnOnce(T) -> P) -> ServiceInstance<P> {
         ServiceInstance {
             name: self.name,
             id: self.id,
             address: self.address,
             port: self.port,
             ssl_port: self.ssl_port,
-            payload: self.payload.map(map),
+            payload: self.payload.map(map_payload),
             registered_ms: self.registered_ms,
             service_type: self.service_type,
             uri_spec: self.uri_spec,
@@ -194,11 +194,11 @@ impl<T> ServiceInstance<T> {
     }
 }
 
-fn ms(time: SystemTime) -> i64 {
-    let ms = |since: Duration| i64::try_from(since.as_millis()).unwrap_or(i64::MAX);
+fn to_epoch_millis(time: SystemTime) -> i64 {
+    let millis = |since: Duration| i64::try_from(since.as_millis()).unwrap_or(i64::MAX);
     match time.duration_since(SystemTime::UNIX_EPOCH) {
-        Ok(after) => ms(after),
-        Err(before) => -ms(before.duration()),
+        Ok(after) => millis(after),
+        Err(before) => -millis(before.duration()),
     }
 }
 
@@ -266,7 +266,7 @@ impl<T> ServiceInstanceBuilder<T> {
     /// When it was made. Without this that is now.
     #[doc(alias = "registrationTimeUTC")]
     pub fn registration_time(mut self, time: SystemTime) -> Self {
-        self.instance.registered_ms = ms(time);
+        self.instance.registered_ms = to_epoch_millis(time);
         self
     }
 
@@ -278,10 +278,10 @@ impl<T> ServiceInstanceBuilder<T> {
 
 /// What Java writes where JSON does not say which class a value has: the name of the class, and the value.
 #[derive(Deserialize)]
-struct OfClass<T>(String, T);
+struct ClassTagged<T>(String, T);
 
 /// What the node of an instance holds; `None` if that is nothing.
-pub(super) fn read<T: DeserializeOwned>(
+pub(super) fn deserialize<T: DeserializeOwned>(
     service: ZPath<'_>,
     id: &str,
     data: &[u8],
@@ -289,12 +289,13 @@ pub(super) fn read<T: DeserializeOwned>(
     if data.is_empty() {
         return None;
     }
-    let read = serde_json::from_slice(data).or_else(|error| {
-        let of_class = serde_json::from_slice::<ServiceInstance<OfClass<T>>>(data);
-        let of_class = of_class.map(|instance| instance.map(|OfClass(_class, value)| value));
-        of_class.map_err(|_| error)
+    let parsed = serde_json::from_slice(data).or_else(|error| {
+        let tagged = serde_json::from_slice::<ServiceInstance<ClassTagged<T>>>(data);
+        let tagged =
+            tagged.map(|instance| instance.map_payload(|ClassTagged(_class, value)| value));
+        tagged.map_err(|_| error)
     });
-    Some(match read {
+    Some(match parsed {
         Ok(mut instance) => {
             // Old versions may have left them out.
             if instance.name.is_empty() {
@@ -306,23 +307,23 @@ pub(super) fn read<T: DeserializeOwned>(
             Ok(instance)
         }
         Err(error) => {
-            let why = format!("{error}; read it with the payload it has, or register it anew");
+            let reason = format!("{error}; read it with the payload it has, or register it anew");
             Err(Error::new(
-                child(service, id),
-                ErrorKind::BadValue(why.into()),
+                child_path(service, id),
+                ErrorKind::Deserialize(reason.into()),
             ))
         }
     })
 }
 
 /// What its node holds.
-pub(super) fn write<T: Serialize>(
+pub(super) fn serialize<T: Serialize>(
     path: ZPath<'_>,
     instance: &ServiceInstance<T>,
 ) -> Result<Bytes, Error> {
-    let written = serde_json::to_vec(instance);
-    written.map(Bytes::from).map_err(|error| {
-        let kind = ErrorKind::Unwritable(error.to_string().into());
+    let json = serde_json::to_vec(instance);
+    json.map(Bytes::from).map_err(|error| {
+        let kind = ErrorKind::Serialize(error.to_string().into());
         Error::new(path.as_str(), kind)
     })
 }
@@ -337,9 +338,9 @@ mod tests {
     const FULL: &str = r#"{"name":"web","id":"i-1","address":"10.0.0.1","port":8080,"sslPort":8443,"payload":"hello","registrationTimeUTC":1700000000000,"serviceType":"DYNAMIC","uriSpec":{"parts":[{"value":"scheme","variable":true},{"value":"://","variable":false},{"value":"address","variable":true},{"value":":","variable":false},{"value":"port","variable":true},{"value":"/x","variable":false}]}}"#;
     const SHORT: &str = r#"{"name":"n2","id":"i-2","address":"127.0.0.1","port":null,"sslPort":null,"payload":null,"registrationTimeUTC":1,"serviceType":"DYNAMIC","uriSpec":null}"#;
 
-    fn parsed<T: DeserializeOwned>(data: &str) -> Result<ServiceInstance<T>, Error> {
+    fn parse<T: DeserializeOwned>(data: &str) -> Result<ServiceInstance<T>, Error> {
         let service = ZPath::new("/services/web").unwrap();
-        read(service, "i-7", data.as_bytes()).expect("it is not empty")
+        deserialize(service, "i-7", data.as_bytes()).expect("it is not empty")
     }
 
     fn time(ms: u64) -> SystemTime {
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_are_written_as_curator_writes_them() {
+    fn instance_json_matches_curator() {
         let full = ServiceInstance::builder("web")
             .id("i-1")
             .address("10.0.0.1")
@@ -358,7 +359,7 @@ mod tests {
             .registration_time(time(1_700_000_000_000))
             .build();
         assert_eq!(serde_json::to_string(&full).unwrap(), FULL);
-        assert_eq!(parsed::<String>(FULL).unwrap(), full);
+        assert_eq!(parse::<String>(FULL).unwrap(), full);
         assert_eq!(full.uri().unwrap(), "https://10.0.0.1:8080/x");
         let short = ServiceInstance::<()>::builder("n2")
             .id("i-2")
@@ -366,47 +367,47 @@ mod tests {
             .registration_time(time(1))
             .build();
         assert_eq!(serde_json::to_string(&short).unwrap(), SHORT);
-        assert_eq!(parsed::<()>(SHORT).unwrap(), short);
+        assert_eq!(parse::<()>(SHORT).unwrap(), short);
         // With any payload, too.
         for data in [FULL, SHORT] {
-            let any = parsed::<Value>(data).unwrap();
+            let any = parse::<Value>(data).unwrap();
             assert_eq!(serde_json::to_string(&any).unwrap(), data);
         }
     }
 
     /// CURATOR-394: older clients do not know the field.
     #[test]
-    fn curator_394_enabled_is_written_only_if_it_is_false() {
+    fn curator_394_enabled_is_serialized_only_when_false() {
         // As Curator writes both with `compatibleSerializationMode` off.
         let with = |enabled| {
             let end = format!(r#","enabled":{enabled}}}"#);
             [FULL.strip_suffix('}').unwrap(), &end].concat()
         };
-        assert!(parsed::<Value>(FULL).unwrap().enabled);
-        let enabled = parsed::<Value>(&with(true)).unwrap();
+        assert!(parse::<Value>(FULL).unwrap().enabled);
+        let enabled = parse::<Value>(&with(true)).unwrap();
         assert_eq!(serde_json::to_string(&enabled).unwrap(), FULL);
-        let disabled = parsed::<Value>(&with(false)).unwrap();
+        let disabled = parse::<Value>(&with(false)).unwrap();
         assert!(!disabled.enabled);
         assert_eq!(serde_json::to_string(&disabled).unwrap(), with(false));
     }
 
     #[test]
-    fn what_is_missing_or_unknown_is_no_error() {
-        let least = parsed::<Value>("{}").unwrap();
-        assert_eq!((&*least.name, &*least.id), ("web", "i-7"));
-        assert_eq!(least.service_type, ServiceType::Dynamic);
-        assert!(least.enabled && least.uri_spec.is_none() && least.payload.is_none());
+    fn missing_null_and_unknown_fields_are_accepted() {
+        let minimal = parse::<Value>("{}").unwrap();
+        assert_eq!((&*minimal.name, &*minimal.id), ("web", "i-7"));
+        assert_eq!(minimal.service_type, ServiceType::Dynamic);
+        assert!(minimal.enabled && minimal.uri_spec.is_none() && minimal.payload.is_none());
         let nulls = r#"{"name":null,"id":null,"serviceType":null,"registrationTimeUTC":null,"zone":{"a":[1]},"uriSpec":{}}"#;
-        let nulls = parsed::<Value>(nulls).unwrap();
+        let nulls = parse::<Value>(nulls).unwrap();
         assert_eq!(nulls.registration_time(), time(0));
         assert_eq!(nulls.uri().unwrap(), "");
         let old = r#"{"serviceType":"DYNAMIC_SEQUENTIAL","registrationTimeUTC":-5}"#;
-        let old = parsed::<()>(old).unwrap();
+        let old = parse::<()>(old).unwrap();
         assert_eq!(old.service_type, ServiceType::DynamicSequential);
-        assert_eq!(ms(old.registration_time()), -5);
+        assert_eq!(to_epoch_millis(old.registration_time()), -5);
         for number in [i64::MIN, i64::MAX] {
             let any = format!(r#"{{"registrationTimeUTC":{number}}}"#);
-            let time = ms(parsed::<()>(&any).unwrap().registration_time());
+            let time = to_epoch_millis(parse::<()>(&any).unwrap().registration_time());
             assert!(time == 0 || (time < 0) == (number < 0), "{time}");
         }
     }
@@ -424,30 +425,30 @@ mod tests {
         weight: u8,
     }
 
-    /// The forms are those that Curator has written for an object, a `Long` and an `ArrayList`.
+    /// The forms are those that Curator has written for an object, a `Boxed` and an `ArrayList`.
     #[test]
-    fn payloads_of_java_classes_are_read_and_written() {
+    fn class_tagged_java_payloads_round_trip() {
         let with = |payload: &str| FULL.replace(r#""hello""#, payload);
         let object = with(r#"{"@class":"com.example.Details","version":"1.2","weight":3}"#);
         let version = "1.2".to_owned();
-        let details = parsed::<Details>(&object).unwrap();
+        let details = parse::<Details>(&object).unwrap();
         assert_eq!(serde_json::to_string(&details).unwrap(), object);
-        let plain = parsed::<Plain>(&object).unwrap();
+        let plain = parse::<Plain>(&object).unwrap();
         assert_eq!(plain.payload, Some(Plain { version, weight: 3 }));
         let long = with(r#"["java.lang.Long",5]"#);
-        assert_eq!(parsed::<i64>(&long).unwrap().payload, Some(5));
-        let pair = parsed::<(String, i64)>(&long).unwrap();
+        assert_eq!(parse::<i64>(&long).unwrap().payload, Some(5));
+        let pair = parse::<(String, i64)>(&long).unwrap();
         assert_eq!(serde_json::to_string(&pair).unwrap(), long);
         let list = with(r#"["java.util.ArrayList",["a","b"]]"#);
-        let list = parsed::<Vec<String>>(&list).unwrap();
+        let list = parse::<Vec<String>>(&list).unwrap();
         assert_eq!(list.payload.unwrap(), ["a", "b"]);
-        let any = parsed::<Value>(&long).unwrap();
+        let any = parse::<Value>(&long).unwrap();
         assert_eq!(any.payload, Some(json!(["java.lang.Long", 5])));
     }
 
     #[test]
-    fn what_is_no_instance_is_told() {
-        for (data, why) in [
+    fn invalid_instance_error_names_path_and_cause() {
+        for (data, reason) in [
             ("on", "expected value at line 1 column 1"),
             (
                 r#"{"payload":"hello"}"#,
@@ -456,13 +457,13 @@ mod tests {
             (r#"{"port":-1}"#, "invalid value: integer `-1`"),
             (r#"{"serviceType":"OTHER"}"#, "unknown variant `OTHER`"),
         ] {
-            let error = parsed::<u8>(data).unwrap_err();
-            assert!(matches!(error.kind(), ErrorKind::BadValue(_)));
+            let error = parse::<u8>(data).unwrap_err();
+            assert!(matches!(error.kind(), ErrorKind::Deserialize(_)));
             let text = error.to_string();
             assert!(text.starts_with("/services/web/i-7: "), "{text}");
-            assert!(text.contains(why), "{text}");
+            assert!(text.contains(reason), "{text}");
         }
         let service = ZPath::new("/services/web").unwrap();
-        assert!(read::<u8>(service, "i-7", b"").is_none());
+        assert!(deserialize::<u8>(service, "i-7", b"").is_none());
     }
 }

@@ -11,8 +11,8 @@
 //! | question | file |
 //! |---|---|
 //! | What is an instance, and how is it written? | [`instance`], [`uri_spec`] |
-//! | Is the node of an instance there for as long as its process wants it? | [`registration`], on a [`Presence`](crate::kit::presence) |
-//! | Which instances are there? | [`ServiceDiscovery`] asks a server; [`cache`] has them in memory, from a [`Mirror`](crate::kit::mirror) |
+//! | Is the node of an instance there for as long as its process wants it? | [`registration`], on a [`managed_node`](crate::kit::managed_node) |
+//! | Which instances are there? | [`ServiceDiscovery`] asks a server; [`cache`] has them in memory, from a [`tree_cache`](crate::kit::tree_cache) |
 //! | Which of them does a client take? | [`provider`], by a [`strategy`]; [`down`] says which ones to leave out for a while |
 //!
 //! What holds:
@@ -46,9 +46,9 @@ pub use self::registration::ServiceRegistration;
 pub use self::strategy::{ProviderStrategy, RandomStrategy, RoundRobinStrategy, StickyStrategy};
 pub use self::uri_spec::UriSpec;
 use crate::error::Error;
-use crate::kit::listing::read_readable;
-use crate::kit::views::asking;
-use crate::nodes::{checked, named};
+use crate::kit::children::read_readable_children;
+use crate::kit::client_views::with_bounded_retry;
+use crate::nodes::{validate_child_path, validate_path};
 
 /// Which processes offer which service, and where. Each of them registers an instance; clients look for one.
 ///
@@ -64,7 +64,7 @@ use crate::nodes::{checked, named};
 /// // The process that offers the service. Without an id it has a random one.
 /// let here = ServiceInstance::builder("web").address("10.0.0.7").port(8080);
 /// let registration = discovery.register(here.build())?;
-/// registration.present().await?;
+/// registration.wait_created().await?;
 ///
 /// // A client.
 /// let web = discovery.provider("web").start()?;
@@ -102,7 +102,7 @@ impl ServiceDiscovery {
     pub fn new<'p>(client: &Client, base: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
             client: client.clone(),
-            base: checked(&base.into_path())?,
+            base: validate_path(&base.into_path())?,
             payload: PhantomData,
         })
     }
@@ -130,7 +130,7 @@ impl<T> ServiceDiscovery<T> {
     /// let version = "1.2".to_owned();
     /// let here = ServiceInstance::builder("web").id("i-1").payload(Details { version });
     /// let registration = discovery.register(here.build())?;
-    /// registration.present().await?;
+    /// registration.wait_created().await?;
     /// let found = discovery.instance("web", "i-1").await?.ok_or("nobody")?;
     /// assert_eq!(found.payload.ok_or("no payload")?.version, "1.2");
     /// # Ok(()) }
@@ -163,20 +163,24 @@ impl<T> ServiceDiscovery<T> {
     /// Safe.
     #[doc(alias = "queryForNames")]
     pub async fn names(&self) -> Result<Vec<String>, Error> {
-        match asking(&self.client).get_children(&self.base).send().await {
+        match with_bounded_retry(&self.client)
+            .get_children(&self.base)
+            .send()
+            .await
+        {
             Ok(children) => {
                 let mut names = children.names;
                 names.sort();
                 Ok(names)
             }
             Err(error) if error.is_no_node() => Ok(Vec::new()),
-            Err(error) => Err(Error::failed(&self.base, error)),
+            Err(error) => Err(Error::from_client(&self.base, error)),
         }
     }
 }
 
 impl<T: Serialize> ServiceDiscovery<T> {
-    /// Registers an instance, and keeps it registered. Returns at once; [`present`](ServiceRegistration::present) waits until others can
+    /// Registers an instance, and keeps it registered. Returns at once; [`wait_created`](ServiceRegistration::wait_created) waits until others can
     /// see it.
     ///
     /// An instance without an address gets that of this host, which is the client's [`default_data`](Client::default_data).
@@ -187,7 +191,7 @@ impl<T: Serialize> ServiceDiscovery<T> {
     ///
     /// * [`BadName`](crate::ErrorKind::BadName): the name of the service or the id has a slash.
     /// * [`BadPath`](crate::ErrorKind::BadPath): one of them is empty, or cannot be the name of a node.
-    /// * [`Unwritable`](crate::ErrorKind::Unwritable): the payload cannot be written as JSON, or the instance is
+    /// * [`Serialize`](crate::ErrorKind::Serialize): the payload cannot be written as JSON, or the instance is
     ///   [`DynamicSequential`](ServiceType::DynamicSequential).
     ///
     /// # Panics
@@ -195,8 +199,8 @@ impl<T: Serialize> ServiceDiscovery<T> {
     /// Outside of a tokio runtime with a timer.
     #[doc(alias("registerService", "thisInstance"))]
     pub fn register(&self, instance: ServiceInstance<T>) -> Result<ServiceRegistration<T>, Error> {
-        let service = named(self.path(), &instance.name)?;
-        let path = named(service.as_path(), &instance.id)?;
+        let service = validate_child_path(self.path(), &instance.name)?;
+        let path = validate_child_path(service.as_path(), &instance.id)?;
         ServiceRegistration::start(&self.client, path, instance)
     }
 }
@@ -218,12 +222,14 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
     /// Safe.
     #[doc(alias = "queryForInstances")]
     pub async fn instances(&self, name: &str) -> Result<Vec<ServiceInstance<T>>, Error> {
-        let service = named(self.path(), name)?;
-        let nodes = read_readable(&asking(&self.client), service.as_path()).await;
-        let nodes = nodes.map_err(|error| Error::failed(&service, error))?;
+        let service = validate_child_path(self.path(), name)?;
+        let nodes =
+            read_readable_children(&with_bounded_retry(&self.client), service.as_path()).await;
+        let nodes = nodes.map_err(|error| Error::from_client(&service, error))?;
         let instances = nodes.iter().filter_map(|(id, node)| {
-            let read = instance::read(service.as_path(), id, &node.data)?;
-            read.inspect_err(|error| tracing::warn!(%error, "it is left out"))
+            let parsed = instance::deserialize(service.as_path(), id, &node.data)?;
+            parsed
+                .inspect_err(|error| tracing::warn!(%error, "it is left out"))
                 .ok()
         });
         Ok(instances.collect())
@@ -233,7 +239,7 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
     ///
     /// # Errors
     ///
-    /// As [`instances`](Self::instances), and [`BadValue`](crate::ErrorKind::BadValue): the node holds no instance, or another payload.
+    /// As [`instances`](Self::instances), and [`Deserialize`](crate::ErrorKind::Deserialize): the node holds no instance, or another payload.
     ///
     /// # Cancellation
     ///
@@ -244,12 +250,16 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
         name: &str,
         id: &str,
     ) -> Result<Option<ServiceInstance<T>>, Error> {
-        let service = named(self.path(), name)?;
-        let path = named(service.as_path(), id)?;
-        match asking(&self.client).get_data(&path).send().await {
-            Ok(node) => instance::read(service.as_path(), id, &node.data).transpose(),
+        let service = validate_child_path(self.path(), name)?;
+        let path = validate_child_path(service.as_path(), id)?;
+        match with_bounded_retry(&self.client)
+            .get_data(&path)
+            .send()
+            .await
+        {
+            Ok(node) => instance::deserialize(service.as_path(), id, &node.data).transpose(),
             Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::failed(&path, error)),
+            Err(error) => Err(Error::from_client(&path, error)),
         }
     }
 }
@@ -266,7 +276,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     /// Outside of a tokio runtime with a timer.
     #[doc(alias = "serviceCacheBuilder")]
     pub fn cache(&self, name: &str) -> Result<ServiceCache<T>, Error> {
-        let service = named(self.path(), name)?;
+        let service = validate_child_path(self.path(), name)?;
         Ok(ServiceCache::start(&self.client, service))
     }
 

@@ -43,11 +43,11 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 #[must_use = "a provider that is dropped ends"]
 pub struct ServiceProvider<T = Value> {
     cache: ServiceCache<T>,
-    rules: Arc<Rules<T>>,
+    selector: Arc<Selector<T>>,
 }
 
 /// Who is chosen.
-struct Rules<T> {
+struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
     down: Mutex<DownInstances>,
@@ -57,7 +57,7 @@ impl<T> Clone for ServiceProvider<T> {
     fn clone(&self) -> Self {
         Self {
             cache: self.cache.clone(),
-            rules: Arc::clone(&self.rules),
+            selector: Arc::clone(&self.selector),
         }
     }
 }
@@ -88,7 +88,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         let available = self.instances().await?;
         Ok(match &available[..] {
             [] => None,
-            some => Some(Arc::clone(self.rules.strategy.choose(some))),
+            candidates => Some(Arc::clone(self.selector.strategy.choose(candidates))),
         })
     }
 
@@ -103,27 +103,29 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// Safe.
     #[doc(alias = "getAllInstances")]
     pub async fn instances(&self) -> Result<Instances<T>, Error> {
-        self.cache.loaded().await?;
+        self.cache.wait_loaded().await?;
         let mut instances = self.cache.instances();
         {
-            let down = self.down();
+            let down = self.lock_down_instances();
             let down = down.now(Instant::now());
-            instances
-                .retain(|instance| instance.enabled && !down.contains(&instance.registration()));
+            instances.retain(|instance| {
+                instance.enabled && !down.contains(&instance.registration_key())
+            });
         }
-        let filters = &self.rules.filters;
-        instances.retain(|instance| filters.iter().all(|passes| passes(instance)));
+        let filters = &self.selector.filters;
+        instances.retain(|instance| filters.iter().all(|predicate| predicate(instance)));
         Ok(instances)
     }
 
     /// Notes that an instance could not be used. See [`DownInstancePolicy`].
     #[doc(alias = "noteError")]
     pub fn note_error(&self, instance: &ServiceInstance<T>) {
-        self.down().note(instance.registration(), Instant::now());
+        self.lock_down_instances()
+            .record_error(instance.registration_key(), Instant::now());
     }
 
-    fn down(&self) -> MutexGuard<'_, DownInstances> {
-        let down = &self.rules.down;
+    fn lock_down_instances(&self) -> MutexGuard<'_, DownInstances> {
+        let down = &self.selector.down;
         down.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -174,9 +176,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
     #[doc(alias("additionalFilter", "InstanceFilter"))]
     pub fn filter(
         mut self,
-        passes: impl Fn(&ServiceInstance<T>) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&ServiceInstance<T>) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.filters.push(Box::new(passes));
+        self.filters.push(Box::new(predicate));
         self
     }
 
@@ -200,7 +202,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
     pub fn start(self) -> Result<ServiceProvider<T>, Error> {
         Ok(ServiceProvider {
             cache: self.discovery.cache(&self.name)?,
-            rules: Arc::new(Rules {
+            selector: Arc::new(Selector {
                 strategy: self.strategy,
                 filters: self.filters,
                 down: Mutex::new(DownInstances::new(self.policy)),

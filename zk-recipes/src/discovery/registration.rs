@@ -8,8 +8,8 @@ use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::instance::{self, ServiceInstance, ServiceType};
 use crate::error::{Error, ErrorKind};
-use crate::kit::presence::{Kind, Presence, PresenceState};
-use crate::nodes::PresenceChanges;
+use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::nodes::NodeStateChanges;
 
 /// An instance that is registered. From [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
 ///
@@ -23,7 +23,7 @@ use crate::nodes::PresenceChanges;
 #[must_use = "an instance that nobody keeps is unregistered at once"]
 pub struct ServiceRegistration<T = Value> {
     client: Client,
-    presence: Presence,
+    node: ManagedNode,
     name: String,
     service_type: ServiceType,
     payload: PhantomData<fn(T)>,
@@ -37,20 +37,23 @@ impl<T: Serialize> ServiceRegistration<T> {
         mut instance: ServiceInstance<T>,
     ) -> Result<Self, Error> {
         let kind = match instance.service_type {
-            ServiceType::Dynamic => Kind::Ephemeral,
-            ServiceType::Static => Kind::Persistent,
-            ServiceType::Permanent => Kind::Permanent,
+            ServiceType::Dynamic => NodeKind::Ephemeral,
+            ServiceType::Static => NodeKind::Persistent,
+            ServiceType::Permanent => NodeKind::Permanent,
             ServiceType::DynamicSequential => {
-                let why = "an instance with a number behind its id would be there twice after a lost session; register a dynamic one, with an \
+                let reason = "an instance with a number behind its id would be there twice after a lost session; register a dynamic one, with an \
                            id of its own";
-                return Err(Error::new(path.as_str(), ErrorKind::Unwritable(why.into())));
+                return Err(Error::new(
+                    path.as_str(),
+                    ErrorKind::Serialize(reason.into()),
+                ));
             }
         };
-        locate(client, &mut instance);
-        let data = instance::write(path.as_path(), &instance)?;
+        fill_default_address(client, &mut instance);
+        let data = instance::serialize(path.as_path(), &instance)?;
         Ok(Self {
             client: client.clone(),
-            presence: Presence::start(client, path, kind, data),
+            node: ManagedNode::start(client, path, kind, data),
             name: instance.name,
             service_type: instance.service_type,
             payload: PhantomData,
@@ -61,8 +64,8 @@ impl<T: Serialize> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// [`Unwritable`](ErrorKind::Unwritable): the payload cannot be written as JSON, or this is another instance: it has another service, id or type.
-    /// Nothing was sent. Otherwise as [`present`](Self::present).
+    /// [`Serialize`](ErrorKind::Serialize): the payload cannot be written as JSON, or this is another instance: it has another service, id or type.
+    /// Nothing was sent. Otherwise as [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
@@ -70,58 +73,58 @@ impl<T: Serialize> ServiceRegistration<T> {
     /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "updateService")]
     pub async fn update(&self, mut instance: ServiceInstance<T>) -> Result<(), Error> {
-        let now = (&*instance.name, &*instance.id, instance.service_type);
-        if now != (&self.name, self.id(), self.service_type) {
-            let why = "an update leaves the service, the id and the type as they are; register the other instance, and unregister this one";
+        let identity = (&*instance.name, &*instance.id, instance.service_type);
+        if identity != (&self.name, self.id(), self.service_type) {
+            let reason = "an update leaves the service, the id and the type as they are; register the other instance, and unregister this one";
             return Err(Error::new(
                 self.path().as_str(),
-                ErrorKind::Unwritable(why.into()),
+                ErrorKind::Serialize(reason.into()),
             ));
         }
-        locate(&self.client, &mut instance);
-        let data = instance::write(self.path(), &instance)?;
-        self.presence.set_data(data).await
+        fill_default_address(&self.client, &mut instance);
+        let data = instance::serialize(self.path(), &instance)?;
+        self.node.set_data(data).await
     }
 }
 
 /// Gives it the address of this host if it has none.
-fn locate<T>(client: &Client, instance: &mut ServiceInstance<T>) {
-    let here = || String::from_utf8_lossy(&client.default_data()).into_owned();
-    instance.address.get_or_insert_with(here);
+fn fill_default_address<T>(client: &Client, instance: &mut ServiceInstance<T>) {
+    let local_address = || String::from_utf8_lossy(&client.default_data()).into_owned();
+    instance.address.get_or_insert_with(local_address);
 }
 
 impl<T> ServiceRegistration<T> {
     /// The instance's node.
     pub fn path(&self) -> ZPath<'_> {
-        self.presence.path().as_path()
+        self.node.path().as_path()
     }
 
     /// What no other instance of the service has.
     pub fn id(&self) -> &str {
-        self.presence.path().name().unwrap_or_default()
+        self.node.path().name().unwrap_or_default()
     }
 
     /// Whether clients can see it.
-    pub fn state(&self) -> PresenceState {
-        self.presence.watcher().state()
+    pub fn state(&self) -> NodeState {
+        self.node.watcher().state()
     }
 
     /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> PresenceChanges {
-        PresenceChanges::new(self.presence.watcher())
+    pub fn state_changes(&self) -> NodeStateChanges {
+        NodeStateChanges::new(self.node.watcher())
     }
 
     /// Waits until clients can see it.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::present`](crate::PersistentNode::present).
+    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn present(&self) -> Result<(), Error> {
-        self.presence.present().await
+    pub async fn wait_created(&self) -> Result<(), Error> {
+        self.node.wait_created().await
     }
 
     /// Ends the registration, and waits until that is done.
@@ -135,6 +138,6 @@ impl<T> ServiceRegistration<T> {
     /// Safe: it is unregistered in the background. A permanent instance stays if the future was never polled.
     #[doc(alias("unregisterService", "close"))]
     pub async fn unregister(self) -> Result<(), Error> {
-        self.presence.close().await
+        self.node.close().await
     }
 }

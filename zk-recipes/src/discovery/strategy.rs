@@ -60,15 +60,15 @@ impl<T> ProviderStrategy<T> for RandomStrategy {
 /// The same instance for as long as it is there, by its id. Another strategy chooses it: `StickyStrategy::new(RandomStrategy)`.
 #[derive(Debug)]
 pub struct StickyStrategy<S> {
-    master: S,
+    inner: S,
     chosen: Mutex<Option<String>>,
 }
 
 impl<S> StickyStrategy<S> {
     /// Which one is left to this strategy.
-    pub fn new(master: S) -> Self {
+    pub fn new(inner: S) -> Self {
         Self {
-            master,
+            inner,
             chosen: Mutex::default(),
         }
     }
@@ -77,11 +77,11 @@ impl<S> StickyStrategy<S> {
 impl<T, S: ProviderStrategy<T>> ProviderStrategy<T> for StickyStrategy<S> {
     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
         let mut chosen = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut there = instances.iter();
-        if let Some(same) = there.find(|instance| chosen.as_ref() == Some(&instance.id)) {
-            return same;
+        let mut candidates = instances.iter();
+        if let Some(current) = candidates.find(|instance| chosen.as_ref() == Some(&instance.id)) {
+            return current;
         }
-        let other = self.master.choose(instances);
+        let other = self.inner.choose(instances);
         *chosen = Some(other.id.clone());
         other
     }
@@ -100,7 +100,7 @@ mod tests {
 
     /// Curator's counter is negative after 2^31 choices, and fails at the one number whose absolute value is negative, too.
     #[test]
-    fn each_has_its_turn_also_when_the_counter_begins_anew() {
+    fn round_robin_keeps_order_when_counter_wraps() {
         let all = instances(&["a", "b"]);
         let strategy = RoundRobinStrategy {
             next: AtomicUsize::new(usize::MAX - 1),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_random_choice_leaves_nobody_out() {
+    fn random_strategy_reaches_every_instance() {
         let all = instances(&["a", "b", "c"]);
         let mut seen = BTreeSet::new();
         // One of them is left out with a probability of 3 * (2/3)^1000.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_sticks_to_an_instance_leaves_it_when_it_is_gone() {
+    fn sticky_strategy_switches_only_when_instance_is_gone() {
         let strategy = StickyStrategy::new(RoundRobinStrategy {
             next: AtomicUsize::new(1),
         });

@@ -36,7 +36,7 @@ impl UriSpec {
     ///
     /// # Errors
     ///
-    /// [`BadValue`](ErrorKind::BadValue): the braces are not in pairs.
+    /// [`Deserialize`](ErrorKind::Deserialize): the braces are not in pairs.
     pub fn new(text: &str) -> Result<Self, Error> {
         let mut parts = Vec::new();
         let mut push = |value: &str, variable| {
@@ -45,27 +45,29 @@ impl UriSpec {
                 parts.push(Part { value, variable });
             }
         };
-        let mut pieces = text.split('{');
+        let mut segments = text.split('{');
         // What stands before the first variable.
-        let mut rest = pieces.next().unwrap_or_default();
-        for piece in pieces {
-            let (variable, literal) = piece.split_once('}').ok_or_else(|| unpaired(text))?;
+        let mut rest = segments.next().unwrap_or_default();
+        for segment in segments {
+            let (variable, literal) = segment
+                .split_once('}')
+                .ok_or_else(|| unbalanced_braces_error(text))?;
             push(rest, false);
             push(variable.trim(), true);
             rest = literal;
             if rest.contains('}') {
-                return Err(unpaired(text));
+                return Err(unbalanced_braces_error(text));
             }
         }
         if rest.contains('}') {
-            return Err(unpaired(text));
+            return Err(unbalanced_braces_error(text));
         }
         push(rest, false);
         Ok(Self { parts })
     }
 
     /// With what the variables stand for.
-    pub(super) fn fill(&self, value: impl Fn(&str) -> Option<String>) -> String {
+    pub(super) fn expand(&self, value: impl Fn(&str) -> Option<String>) -> String {
         let parts = self.parts.iter().map(|part| match &*part.value {
             text if !part.variable => text.to_owned(),
             name => value(name).unwrap_or_else(|| match name {
@@ -78,9 +80,10 @@ impl UriSpec {
     }
 }
 
-fn unpaired(text: &str) -> Error {
-    let why = "the braces are not in pairs; a variable is written {port}, and a brace {[} or {]}";
-    Error::new(text, ErrorKind::BadValue(why.into()))
+fn unbalanced_braces_error(text: &str) -> Error {
+    let reason =
+        "the braces are not in pairs; a variable is written {port}, and a brace {[} or {]}";
+    Error::new(text, ErrorKind::Deserialize(reason.into()))
 }
 
 /// The text that it was made of.
@@ -98,10 +101,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_stand_for_values_and_braces_for_themselves() {
+    fn spec_expands_variables_and_rejects_unbalanced_braces() {
         let spec = UriSpec::new("{a}x{ b }{[}{]}{unknown}").unwrap();
         let value = |name: &str| ["a", "b"].contains(&name).then(|| name.to_uppercase());
-        assert_eq!(spec.fill(value), "AxB{}");
+        assert_eq!(spec.expand(value), "AxB{}");
         assert_eq!(spec.to_string(), "{a}x{b}{[}{]}{unknown}");
         assert_eq!(UriSpec::new("").unwrap(), UriSpec::default());
         for text in ["{a", "a}", "{a{b}}", "{a}b}", "}{"] {

@@ -17,7 +17,7 @@ pub(crate) enum ConnectionState {
     /// Without such a connection; this session may still live.
     Suspended(SessionId),
     /// There is no session: the last one is over, the next one is not there yet.
-    Between,
+    NoSession,
     /// The client is closed, or will have no session again.
     Closed,
 }
@@ -27,7 +27,7 @@ impl ConnectionState {
     pub(crate) fn session(self) -> Option<SessionId> {
         match self {
             Self::Connected(session) | Self::Suspended(session) => Some(session),
-            Self::Between | Self::Closed => None,
+            Self::NoSession | Self::Closed => None,
         }
     }
 }
@@ -44,19 +44,19 @@ impl From<SessionState> for ConnectionState {
                 Self::Suspended(session)
             }
             SessionState::AuthFailed | SessionState::Closed => Self::Closed,
-            _ => Self::Between,
+            _ => Self::NoSession,
         }
     }
 }
 
 /// Follows the connection of a client.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
+pub(crate) struct ConnectionMonitor {
     client: Client,
     changes: StateChanges,
 }
 
-impl Connection {
+impl ConnectionMonitor {
     /// From now on.
     pub(crate) fn new(client: &Client) -> Self {
         let mut connection = Self {
@@ -68,20 +68,20 @@ impl Connection {
     }
 
     /// The state now, by the client's own clock too: after a pause of the process its driver may not have run yet.
-    pub(crate) fn now(&self) -> ConnectionState {
+    pub(crate) fn state(&self) -> ConnectionState {
         ConnectionState::from(self.client.state())
     }
 
     /// Returns whether the connection has been silent for too long, or the safety deadline has
     /// passed.
-    pub(crate) fn in_doubt(&self) -> bool {
-        self.reliance().0.is_zero()
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.time_left().0.is_zero()
     }
 
     /// Returns the time until the session is in doubt, and the time until its safety deadline.
-    pub(crate) fn reliance(&self) -> (Duration, Duration) {
+    pub(crate) fn time_left(&self) -> (Duration, Duration) {
         let safe_for = self.client.safe_for();
-        (self.client.trusted_for().min(safe_for), safe_for)
+        (self.client.healthy_for().min(safe_for), safe_for)
     }
 
     /// Runs a request about something that hangs on this session. Where the session is over first, nobody may answer any more:
@@ -90,7 +90,7 @@ impl Connection {
     /// # Cancellation
     ///
     /// As the request's own.
-    pub(crate) async fn during<T>(
+    pub(crate) async fn run_in_session<T>(
         &self,
         session: SessionId,
         request: impl Future<Output = T>,
@@ -98,8 +98,8 @@ impl Connection {
         let mut connection = self.clone();
         tokio::select! {
             biased;
-            answered = request => Ok(answered),
-            over = connection.over(session) => Err(over),
+            reply = request => Ok(reply),
+            state = connection.wait_session_end(session) => Err(state),
         }
     }
 
@@ -109,20 +109,20 @@ impl Connection {
     /// # Cancellation
     ///
     /// As the requests' own.
-    pub(crate) async fn unbroken<T>(
+    pub(crate) async fn run_while_connected<T>(
         &self,
         session: SessionId,
         requests: impl Future<Output = T>,
     ) -> Option<T> {
         let mut connection = self.clone();
         connection.mark_seen();
-        if connection.now() != ConnectionState::Connected(session) {
+        if connection.state() != ConnectionState::Connected(session) {
             return None;
         }
         tokio::select! {
             biased;
             _ = connection.changed() => None,
-            done = requests => Some(done),
+            result = requests => Some(result),
         }
     }
 
@@ -131,18 +131,18 @@ impl Connection {
     /// # Cancellation
     ///
     /// As the write's own.
-    pub(crate) async fn writing<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
+    pub(crate) async fn retry_on_read_only<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         loop {
             match write().await {
                 Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => {
-                    if self.clone().usable().await == ConnectionState::Closed {
+                    if self.clone().wait_connected().await == ConnectionState::Closed {
                         return Err(error);
                     }
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -154,18 +154,18 @@ impl Connection {
     ///
     /// Safe.
     pub(crate) async fn sync(&self, client: &Client, path: ZPath<'_>) -> Result<(), Error> {
-        self.writing(|| client.sync(path)).await
+        self.retry_on_read_only(|| client.sync(path)).await
     }
 
     /// Counts everything up to now as seen.
     pub(crate) fn mark_seen(&mut self) {
-        while at_once(&mut self.changes).is_some() {}
+        while try_next(&mut self.changes).is_some() {}
     }
 
     /// Whether this session has been connected without a break since the last [`mark_seen`](Self::mark_seen).
-    pub(crate) fn stood(&self, session: SessionId) -> bool {
-        self.now() == ConnectionState::Connected(session)
-            && at_once(&mut self.changes.clone()).is_none()
+    pub(crate) fn has_stayed_connected(&self, session: SessionId) -> bool {
+        self.state() == ConnectionState::Connected(session)
+            && try_next(&mut self.changes.clone()).is_none()
     }
 
     /// Waits for a change that was not seen yet.
@@ -178,7 +178,7 @@ impl Connection {
             return ConnectionState::Closed;
         }
         self.mark_seen();
-        self.now()
+        self.state()
     }
 
     /// Waits until this session is over; says what came instead.
@@ -186,8 +186,8 @@ impl Connection {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn over(&mut self, session: SessionId) -> ConnectionState {
-        let mut state = self.now();
+    pub(crate) async fn wait_session_end(&mut self, session: SessionId) -> ConnectionState {
+        let mut state = self.state();
         while state.session() == Some(session) {
             state = self.changed().await;
         }
@@ -199,8 +199,8 @@ impl Connection {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn clear(&mut self) -> ConnectionState {
-        let mut state = self.now();
+    pub(crate) async fn wait_resolved(&mut self) -> ConnectionState {
+        let mut state = self.state();
         while matches!(state, ConnectionState::Suspended(_)) {
             state = self.changed().await;
         }
@@ -214,16 +214,19 @@ impl Connection {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn relies_on(&mut self, session: SessionId) -> Result<bool, ConnectionState> {
+    pub(crate) async fn confirm_session(
+        &mut self,
+        session: SessionId,
+    ) -> Result<bool, ConnectionState> {
         // If the session ends instead, the state shows that.
         self.client.wait_until_safe(session).await;
-        match self.now() {
-            ConnectionState::Connected(now) if now == session => Ok(!self.in_doubt()),
-            ConnectionState::Suspended(now) if now == session => {
-                self.clear().await;
+        match self.state() {
+            ConnectionState::Connected(current) if current == session => Ok(!self.is_in_doubt()),
+            ConnectionState::Suspended(current) if current == session => {
+                self.wait_resolved().await;
                 Ok(false)
             }
-            over => Err(over),
+            state => Err(state),
         }
     }
 
@@ -232,11 +235,11 @@ impl Connection {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn connected_for(&mut self, time: Duration) {
-        while self.usable().await != ConnectionState::Closed {
-            let broken =
+    pub(crate) async fn wait_connected_for(&mut self, duration: Duration) {
+        while self.wait_connected().await != ConnectionState::Closed {
+            let disconnected =
                 async { while matches!(self.changed().await, ConnectionState::Connected(_)) {} };
-            if tokio::time::timeout(time, broken).await.is_err() {
+            if tokio::time::timeout(duration, disconnected).await.is_err() {
                 return;
             }
         }
@@ -247,11 +250,11 @@ impl Connection {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn usable(&mut self) -> ConnectionState {
-        let mut state = self.now();
+    pub(crate) async fn wait_connected(&mut self) -> ConnectionState {
+        let mut state = self.state();
         while matches!(
             state,
-            ConnectionState::Suspended(_) | ConnectionState::Between
+            ConnectionState::Suspended(_) | ConnectionState::NoSession
         ) {
             state = self.changed().await;
         }
@@ -260,7 +263,7 @@ impl Connection {
 }
 
 /// A change that has come already.
-fn at_once(changes: &mut StateChanges) -> Option<SessionState> {
+fn try_next(changes: &mut StateChanges) -> Option<SessionState> {
     match pin!(changes.next()).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(change) => change,
         Poll::Pending => None,
@@ -272,18 +275,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_of_the_client_are_read_as_connection_states() {
+    fn session_state_maps_to_connection_state() {
         let session = SessionId(7);
         let connected = |read_only| SessionState::Connected { session, read_only };
         for (client, connection) in [
-            (SessionState::Connecting, ConnectionState::Between),
+            (SessionState::Connecting, ConnectionState::NoSession),
             (connected(false), ConnectionState::Connected(session)),
             (connected(true), ConnectionState::Suspended(session)),
             (
                 SessionState::Suspended { session },
                 ConnectionState::Suspended(session),
             ),
-            (SessionState::Lost { session }, ConnectionState::Between),
+            (SessionState::Lost { session }, ConnectionState::NoSession),
             (SessionState::AuthFailed, ConnectionState::Closed),
             (SessionState::Closed, ConnectionState::Closed),
         ] {

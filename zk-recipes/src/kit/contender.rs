@@ -19,35 +19,35 @@ use bytes::Bytes;
 use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
-use super::connection::Connection;
-use super::node::{OwnNode, is_same};
-use super::order::{Czxids, Standing};
-use super::patience::Patience;
+use super::attempt_error::AttemptError;
+use super::connection::ConnectionMonitor;
+use super::node::{OwnedNode, is_same_node};
+use super::order::{Czxids, Turn};
 use super::queue::Queue;
-use super::setback::Setback;
+use super::wait_timeout::WaitTimeout;
 
 /// How long to wait for the own client before the log says so. Tasks of one process may take turns, which is no mistake.
-const LONG_WAIT: Duration = Duration::from_secs(10);
+const SELF_WAIT_WARN_DELAY: Duration = Duration::from_secs(10);
 
 /// A node in the queue. Dropping it gives the place up.
 #[derive(Debug)]
 pub(crate) struct Contender {
     queue: Arc<Queue>,
-    connection: Connection,
-    node: OwnNode,
-    read: LastRead,
+    connection: ConnectionMonitor,
+    node: OwnedNode,
+    last_read: LastRead,
     /// The own node's, and of others what names do not tell.
     czxids: Czxids,
     /// The list that was read along with the create, until it was looked at.
-    listed: Option<Vec<String>>,
+    prefetched_children: Option<Vec<String>>,
     /// How many had to go first when the queue was last looked at.
     position: usize,
     /// No semaphore had the path before us. One that comes later is none of our business.
-    before_leases: bool,
+    leases_checked: bool,
     /// The log was told of a child that is no contender.
-    warned: bool,
+    warned_foreign_child: bool,
     /// The log was told that the own client is waited for.
-    warned_of_itself: bool,
+    warned_self_wait: bool,
 }
 
 /// The own node, as it was last read.
@@ -65,14 +65,14 @@ impl Contender {
     /// # Cancellation
     ///
     /// Safe: the node is removed in the background.
-    pub(crate) async fn enter(queue: &Arc<Queue>) -> Result<Self, Setback> {
+    pub(crate) async fn enqueue(queue: &Arc<Queue>) -> Result<Self, AttemptError> {
         let client = &queue.client;
-        let connection = Connection::new(client);
+        let connection = ConnectionMonitor::new(client);
         let data = queue.data();
         // Polled in this order, so sent in this order: the list, when all goes well, shows our node and saves a round trip.
         let create = || {
-            let (marker, mode) = (queue.contenders.marker(), CreateMode::EphemeralSequential);
-            OwnNode::create(
+            let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
+            OwnedNode::create(
                 client,
                 queue.path(),
                 queue.new_id(),
@@ -81,23 +81,23 @@ impl Contender {
                 data.clone(),
             )
         };
-        let (node, listed) =
-            tokio::join!(biased; connection.writing(create), queue.children(client));
+        let (node, prefetched_children) =
+            tokio::join!(biased; connection.retry_on_read_only(create), queue.children(client));
         let node = node?;
         let mut czxids = Czxids::default();
-        czxids.learn(node.name(), node.stat().czxid);
+        czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {
             queue: Arc::clone(queue),
             connection,
             node,
-            read: LastRead::default(),
+            last_read: LastRead::default(),
             czxids,
             // What is wrong with the list will show again when it is asked for alone.
-            listed: listed.ok(),
+            prefetched_children: prefetched_children.ok(),
             position: 0,
-            before_leases: false,
-            warned: false,
-            warned_of_itself: false,
+            leases_checked: false,
+            warned_foreign_child: false,
+            warned_self_wait: false,
         })
     }
 
@@ -115,38 +115,41 @@ impl Contender {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn look(&mut self) -> Result<(), Setback> {
+    pub(crate) async fn refresh_position(&mut self) -> Result<(), AttemptError> {
         let (connection, session) = (self.connection.clone(), self.session());
-        connection.during(session, self.front()).await?.map(drop)
+        connection
+            .run_in_session(session, self.find_predecessor())
+            .await?
+            .map(drop)
     }
 
-    /// Waits until it is the own node's turn; false if others were to be waited for longer than `patience` allows.
+    /// Waits until it is the own node's turn; false if others were to be waited for longer than `timeout` allows.
     ///
     /// # Cancellation
     ///
     /// Safe: the place in the queue stays until the contender is dropped, and the wait can be taken up again.
-    pub(crate) async fn turn(&mut self, patience: &Patience) -> Result<bool, Setback> {
+    pub(crate) async fn wait_turn(&mut self, timeout: &WaitTimeout) -> Result<bool, AttemptError> {
         let (connection, session) = (self.connection.clone(), self.session());
-        let turn = async {
+        let wait = async {
             let mut is_first = false;
-            while let Some(front) = self.next_step(is_first).await? {
-                if patience.is_over() {
+            while let Some(predecessor) = self.next_predecessor(is_first).await? {
+                if timeout.is_expired() {
                     return Ok(false);
                 }
                 is_first = tokio::select! {
                     biased;
-                    waited = self.wait_for(&front) => waited?,
-                    () = patience.over() => return Ok(false),
+                    waited = self.wait_for_predecessor(&predecessor) => waited?,
+                    () = timeout.expired() => return Ok(false),
                 };
             }
             Ok(true)
         };
-        connection.during(session, turn).await?
+        connection.run_in_session(session, wait).await?
     }
 
     /// The parts, for whoever keeps what was won.
-    pub(crate) fn into_parts(self) -> (OwnNode, LastRead, Connection) {
-        (self.node, self.read, self.connection)
+    pub(crate) fn into_parts(self) -> (OwnedNode, LastRead, ConnectionMonitor) {
+        (self.node, self.last_read, self.connection)
     }
 
     /// Gives the place up, and waits until the node is gone.
@@ -154,10 +157,10 @@ impl Contender {
     /// # Cancellation
     ///
     /// Safe: the worker finishes.
-    pub(crate) async fn leave(self) -> Result<(), Setback> {
+    pub(crate) async fn leave(self) -> Result<(), AttemptError> {
         match self.node.delete(&self.connection).await {
-            Ok(()) | Err(Setback::SessionEnded | Setback::NodeGone) => Ok(()),
-            Err(setback) => Err(setback),
+            Ok(()) | Err(AttemptError::SessionEnded | AttemptError::NodeGone) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
@@ -166,12 +169,12 @@ impl Contender {
     }
 
     /// The node that is to be waited for; `None` if there is none.
-    async fn front(&mut self) -> Result<Option<ZPathBuf>, Setback> {
+    async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
-            let along = self.listed.take();
-            let fresh = along.is_none();
+            let prefetched = self.prefetched_children.take();
+            let fresh = prefetched.is_none();
             let (queue, client) = (&self.queue, &self.queue.client);
-            let mut children = match along {
+            let mut children = match prefetched {
                 Some(children) => children,
                 None => {
                     self.connection.mark_seen();
@@ -179,120 +182,132 @@ impl Contender {
                 }
             };
             let names = children.iter().map(String::as_str);
-            if let Some(other) = queue.contenders.wrong_beside(names, self.node.name()) {
-                return Err(Setback::OtherRecipe(other.to_owned()));
+            if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
+                return Err(AttemptError::RecipeConflict(other.to_owned()));
             }
-            if !self.before_leases {
-                if let Some(lease) = queue.lease_beside(&children).await? {
-                    return Err(Setback::OtherRecipe(lease));
+            if !self.leases_checked {
+                if let Some(lease) = queue.find_conflicting_lease(&children).await? {
+                    return Err(AttemptError::RecipeConflict(lease));
                 }
-                self.before_leases = true;
+                self.leases_checked = true;
             }
-            let found = loop {
+            let assessment = loop {
                 let names = children.iter().map(String::as_str);
-                let standing = queue
-                    .contenders
-                    .standing(names, self.node.name(), &self.czxids);
-                let gone = match standing {
-                    Ok(found) => break found,
-                    Err(undecided) => queue.learn(client, &undecided, &mut self.czxids).await?,
+                let result = queue.rules.assess(names, self.node.name(), &self.czxids);
+                let gone = match result {
+                    Ok(assessment) => break assessment,
+                    Err(missing) => {
+                        queue
+                            .fetch_czxids(client, &missing, &mut self.czxids)
+                            .await?
+                    }
                 };
                 children.retain(|name| !gone.contains(name));
             };
-            if let (Some(foreign), false) = (found.foreign, self.warned) {
-                self.warned = true;
+            if let (Some(foreign), false) = (assessment.foreign, self.warned_foreign_child) {
+                self.warned_foreign_child = true;
                 tracing::warn!(path = %queue.path, child = foreign, "a child that is no contender is ignored");
             }
             self.czxids.retain(children.iter().map(String::as_str));
-            self.position = found.position;
-            match found.standing {
-                Standing::Hold => return Ok(None),
-                Standing::WaitFor(name) => {
-                    let front = queue.path.join(name).map_err(|_| Setback::NodeGone)?;
-                    return Ok(Some(front));
+            self.position = assessment.position;
+            match assessment.turn {
+                Turn::Granted => return Ok(None),
+                Turn::WaitFor(name) => {
+                    let predecessor = queue.path.join(name).map_err(|_| AttemptError::NodeGone)?;
+                    return Ok(Some(predecessor));
                 }
                 // The list read along with the create may have overtaken a create that had to be repeated.
-                Standing::Vanished if !fresh => {}
-                Standing::Vanished => return Err(self.vanished()),
+                Turn::NodeGone if !fresh => {}
+                Turn::NodeGone => return Err(self.node_gone_error()),
             }
         }
     }
 
     /// `None` if it is our turn, beyond doubt; else the node that is to be waited for. The queue is not listed again where the own node
     /// is known to be the first.
-    async fn next_step(&mut self, mut is_first: bool) -> Result<Option<ZPathBuf>, Setback> {
+    async fn next_predecessor(
+        &mut self,
+        mut is_first: bool,
+    ) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             if std::mem::take(&mut is_first) {
                 self.position = 0;
-            } else if let Some(front) = self.front().await? {
-                return Ok(Some(front));
+            } else if let Some(predecessor) = self.find_predecessor().await? {
+                return Ok(Some(predecessor));
             }
-            if self.read.watch.is_none() {
-                self.read_own().await?;
+            if self.last_read.watch.is_none() {
+                self.watch_own_node().await?;
             }
             // Nobody is told that it is his turn while that is in doubt.
             let session = self.session();
-            if self.connection.relies_on(session).await? {
+            if self.connection.confirm_session(session).await? {
                 return Ok(None);
             }
         }
     }
 
     /// The own node is not there, or another one has its name.
-    fn vanished(&self) -> Setback {
-        match self.connection.now() {
+    fn node_gone_error(&self) -> AttemptError {
+        match self.connection.state() {
             // A server that this session has reached shows what the session made, if it is there.
             state if state.session() == Some(self.session()) => {
-                self.node.forget();
-                Setback::NodeGone
+                self.node.mark_gone();
+                AttemptError::NodeGone
             }
-            over => over.into(),
+            state => state.into(),
         }
     }
 
     /// Reads and watches the own node; checks that it is ours.
-    async fn read_own(&mut self) -> Result<(), Setback> {
+    async fn watch_own_node(&mut self) -> Result<(), AttemptError> {
         let read = self.queue.client.get_data(self.node.path());
         let (node, watch) = match read.watch().send().await {
             Ok(read) => read,
-            Err(error) if error.is_no_node() => return Err(self.vanished()),
+            Err(error) if error.is_no_node() => return Err(self.node_gone_error()),
             Err(error) => return Err(error.into()),
         };
-        if !is_same(self.node.stat(), &node.stat) {
-            return Err(self.vanished());
+        if !is_same_node(self.node.stat(), &node.stat) {
+            return Err(self.node_gone_error());
         }
-        self.read = LastRead::new(node, watch);
+        self.last_read = LastRead::new(node, watch);
         Ok(())
     }
 
     /// An event that ends its watch is a setback.
-    fn still_watching(&self, event: &WatchedEvent) -> Result<(), Setback> {
+    fn check_watch_alive(&self, event: &WatchedEvent) -> Result<(), AttemptError> {
         match event.kind {
-            EventKind::End => Err(self.connection.now().into()),
+            EventKind::Closed => Err(self.connection.state().into()),
             _ => Ok(()),
         }
     }
 
     /// Waits until something happened that can change our standing; true if the own node is the first now.
-    async fn wait_for(&mut self, front: &ZPathBuf) -> Result<bool, Setback> {
+    async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
         let queue = Arc::clone(&self.queue);
-        let watched = async { queue.client.get_data(front.as_path()).watch().send().await };
+        let watched = async {
+            queue
+                .client
+                .get_data(predecessor.as_path())
+                .watch()
+                .send()
+                .await
+        };
         // One round trip for both; the own watch stands before the wait begins.
-        let watched = if self.read.watch.is_none() {
-            let (own, watched) = tokio::join!(biased; self.read_own(), watched);
+        let watched = if self.last_read.watch.is_none() {
+            let (own, watched) = tokio::join!(biased; self.watch_own_node(), watched);
             own?;
             watched
         } else {
             watched.await
         };
         let is_own;
-        let mut ahead = match watched {
+        let mut predecessor_watch = match watched {
             Ok((node, watch)) => {
-                let name = front.name().unwrap_or_default();
+                let name = predecessor.name().unwrap_or_default();
                 let known = self.czxids.get(name);
                 if known.is_some_and(|czxid| czxid != node.stat.czxid) {
                     // Deleted, and made again by hand: behind us, and waiting for us if it waits.
-                    self.czxids.learn(name, node.stat.czxid);
+                    self.czxids.insert(name, node.stat.czxid);
                     return Ok(false);
                 }
                 is_own = node.stat.ephemeral_owner == self.session();
@@ -302,28 +317,30 @@ impl Contender {
             Err(error) if error.is_no_node() => return Ok(false),
             Err(error) => return Err(error.into()),
         };
-        let mut waits_for_itself = is_own && !self.warned_of_itself;
-        let mut long = pin!(async {
-            tokio::time::sleep(LONG_WAIT).await;
-            queue.is_held_by(front.name().unwrap_or_default()).await
+        let mut warn_self_wait = is_own && !self.warned_self_wait;
+        let mut long_wait = pin!(async {
+            tokio::time::sleep(SELF_WAIT_WARN_DELAY).await;
+            queue
+                .is_held_by(predecessor.name().unwrap_or_default())
+                .await
         });
         loop {
-            let own = self.read.watch.as_mut();
+            let own_watch = self.last_read.watch.as_mut();
             let event = tokio::select! {
                 biased;
-                event = async { match own { Some(watch) => watch.await, None => std::future::pending().await } } => {
-                    self.read.watch = None;
-                    self.still_watching(&event)?;
+                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                    self.last_read.watch = None;
+                    self.check_watch_alive(&event)?;
                     if event.kind == EventKind::Deleted {
-                        return Err(self.vanished());
+                        return Err(self.node_gone_error());
                     }
                     None
                 }
-                event = &mut ahead => Some(event),
-                holds = &mut long, if waits_for_itself => {
-                    waits_for_itself = false;
-                    if holds {
-                        self.warned_of_itself = true;
+                event = &mut predecessor_watch => Some(event),
+                is_holder = &mut long_wait, if warn_self_wait => {
+                    warn_self_wait = false;
+                    if is_holder {
+                        self.warned_self_wait = true;
                         tracing::warn!(
                             path = %queue.path,
                             "waiting for something that the same client holds: a task that waits for itself waits for ever; to take \
@@ -335,16 +352,16 @@ impl Contender {
             };
             match event {
                 Some(event) => {
-                    self.still_watching(&event)?;
+                    self.check_watch_alive(&event)?;
                     // The end of a session deletes all its nodes, and tells of them one by one.
                     return Ok(event.kind == EventKind::Deleted
                         && !is_own
                         && self.position == 1
-                        && queue.contenders.only_newcomers_join()
-                        && self.connection.stood(self.session()));
+                        && queue.rules.is_append_only()
+                        && self.connection.has_stayed_connected(self.session()));
                 }
                 // The own data changed (a request to let go, before we even hold): note it, and watch on.
-                None => self.read_own().await?,
+                None => self.watch_own_node().await?,
             }
         }
     }

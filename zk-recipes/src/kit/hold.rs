@@ -15,24 +15,24 @@ use tokio::sync::watch;
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, SessionId, Stat, ZPath, ZPathBuf, Zxid};
 
-use super::connection::{Connection, ConnectionState};
+use super::attempt_error::AttemptError;
+use super::connection::{ConnectionMonitor, ConnectionState};
 use super::contender::LastRead;
-use super::hold_state::{HoldState, Input, Loss};
-use super::node::{OwnNode, is_same};
-use super::setback::Setback;
+use super::hold_state::{HoldEvent, HoldState, LossReason};
+use super::node::{OwnedNode, is_same_node};
 
 /// Something held. Dropping it lets go in the background.
 #[derive(Debug)]
 pub(crate) struct Hold {
-    told: Arc<Told>,
+    shared: Arc<Shared>,
     watcher: HoldWatcher,
     /// Owns the node until it is known to be gone.
-    node: OwnNode,
+    node: OwnedNode,
 }
 
 /// What the hold and its keeper both tell. Its channels close when both are gone.
 #[derive(Debug)]
-struct Told {
+struct Shared {
     client: Client,
     path: ZPathBuf,
     stat: Stat,
@@ -51,42 +51,42 @@ pub(crate) struct HoldWatcher {
     pub(crate) token: Zxid,
     pub(crate) state: watch::Receiver<HoldState>,
     pub(crate) data: watch::Receiver<(i32, Bytes)>,
-    pub(crate) connection: Connection,
+    pub(crate) connection: ConnectionMonitor,
 }
 
 impl Hold {
     /// Starts to keep watch. `connection` must have seen no change later than the last proof that the node is ours.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         client: &Client,
-        node: OwnNode,
-        read: LastRead,
-        connection: Connection,
+        node: OwnedNode,
+        last_read: LastRead,
+        connection: ConnectionMonitor,
     ) -> Self {
-        let told = Arc::new(Told {
+        let shared = Arc::new(Shared {
             client: client.clone(),
             path: node.path().to_owned(),
             stat: *node.stat(),
             state: watch::Sender::new(HoldState::Held),
-            data: watch::Sender::new(read.data.unwrap_or_default()),
+            data: watch::Sender::new(last_read.data.unwrap_or_default()),
         });
-        let keeper = Keeper {
-            told: Arc::clone(&told),
+        let task = HoldTask {
+            shared: Arc::clone(&shared),
             connection: connection.clone(),
-            watch: read.watch,
+            watch: last_read.watch,
             _heartbeat: client.quorum_heartbeat(),
         };
-        tokio::spawn(keeper.run());
+        tokio::spawn(task.run());
         let watcher = HoldWatcher {
             client: client.clone(),
-            path: told.path.clone(),
+            path: shared.path.clone(),
             session: node.session(),
             token: node.stat().czxid,
-            state: told.state.subscribe(),
-            data: told.data.subscribe(),
+            state: shared.state.subscribe(),
+            data: shared.data.subscribe(),
             connection,
         };
         Self {
-            told,
+            shared,
             watcher,
             node,
         }
@@ -117,7 +117,7 @@ impl Hold {
     ///
     /// Safe.
     pub(crate) async fn verify(&self) -> Result<HoldState, Error> {
-        let (told, session) = (&self.told, self.watcher.session);
+        let (shared, session) = (&self.shared, self.watcher.session);
         let state = self.watcher.state();
         if state.is_final() {
             return Ok(state);
@@ -125,30 +125,31 @@ impl Hold {
         let mut connection = self.watcher.connection.clone();
         loop {
             connection.mark_seen();
-            let read = told.client.get_data(self.path()).send();
-            match connection.during(session, read).await {
-                Ok(Ok(node)) if is_same(&told.stat, &node.stat) => {
+            let read = shared.client.get_data(self.path()).send();
+            match connection.run_in_session(session, read).await {
+                Ok(Ok(node)) if is_same_node(&shared.stat, &node.stat) => {
                     // A server that is partitioned from its quorum still shows the node.
-                    told.client.wait_until_safe(session).await;
-                    if connection.stood(session) {
-                        return Ok(told.learn(Input::Seen));
+                    shared.client.wait_until_safe(session).await;
+                    if connection.has_stayed_connected(session) {
+                        return Ok(shared.apply(HoldEvent::NodeVerified));
                     }
                     // Over a connection that is gone, or from a server that is cut off: look again over a better one.
-                    let state = told.learn(Input::Connection(connection.clear().await));
+                    let state =
+                        shared.apply(HoldEvent::Connection(connection.wait_resolved().await));
                     if state.is_final() {
                         return Ok(state);
                     }
                 }
-                Ok(Ok(_)) => return Ok(told.gone(connection.now())),
-                Ok(Err(error)) => return told.told_by(error, connection.now()),
-                Err(over) => return Ok(told.learn(Input::Connection(over))),
+                Ok(Ok(_)) => return Ok(shared.on_node_gone(connection.state())),
+                Ok(Err(error)) => return shared.on_read_error(error, connection.state()),
+                Err(ended) => return Ok(shared.apply(HoldEvent::Connection(ended))),
             }
         }
     }
 
     /// Ends the work under this, because somebody else is to have it next. The node stays until this is dropped.
     pub(crate) fn hand_over(&self) {
-        self.told.learn(Input::HandedOver);
+        self.shared.apply(HoldEvent::HandedOver);
     }
 
     /// Deletes the node, through lost connections, for as long as its session lives. What is not known to be deleted then is
@@ -157,26 +158,26 @@ impl Hold {
     /// # Cancellation
     ///
     /// Safe: the worker finishes.
-    pub(crate) async fn release(&self) -> Result<(), Setback> {
+    pub(crate) async fn release(&self) -> Result<(), AttemptError> {
         // From here on nobody may count on it, whether or not the node is still there.
-        self.let_go();
+        self.mark_released();
         self.node.delete(&self.watcher.connection).await
     }
 
     /// Ends this by its owner's will, unless the session was over before. The keeper may not have taken that in yet, but whoever asked
     /// the watcher knows it: a loss must not become a release afterwards.
-    fn let_go(&self) -> HoldState {
-        let connection = self.watcher.connection.now();
-        self.told.learn(Input::Connection(connection));
-        self.told.learn(Input::Released)
+    fn mark_released(&self) -> HoldState {
+        let connection = self.watcher.connection.state();
+        self.shared.apply(HoldEvent::Connection(connection));
+        self.shared.apply(HoldEvent::Released)
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
         // Nobody can ask any more; the node is dropped next, and the keeper stays until it is gone.
-        if self.let_go() == HoldState::Lost(Loss::NodeDeleted) {
-            self.node.forget();
+        if self.mark_released() == HoldState::Lost(LossReason::NodeDeleted) {
+            self.node.mark_gone();
         }
     }
 }
@@ -185,99 +186,99 @@ impl HoldWatcher {
     /// The state, with the session asked anew: after a pause of the whole process the keeper may not have run yet. Silence
     /// is a doubt while it lasts, and is not remembered: it ends when the server is heard, or becomes a change of the connection.
     pub(crate) fn state(&self) -> HoldState {
-        let now = Input::Connection(self.connection.now());
-        let told = *self.state.borrow();
-        match told.after(self.session, now) {
-            HoldState::Held if self.connection.in_doubt() => HoldState::Suspended,
+        let input = HoldEvent::Connection(self.connection.state());
+        let published = *self.state.borrow();
+        match published.transition(self.session, input) {
+            HoldState::Held if self.connection.is_in_doubt() => HoldState::Suspended,
             state => state,
         }
     }
 }
 
-impl Told {
+impl Shared {
     /// Takes an input in; returns the state after it.
-    fn learn(&self, input: Input) -> HoldState {
+    fn apply(&self, input: HoldEvent) -> HoldState {
         let session = self.stat.ephemeral_owner;
-        let mut after = HoldState::Held;
+        let mut next = HoldState::Held;
         self.state.send_if_modified(|state| {
-            after = state.after(session, input);
-            let news = after != *state;
-            if news {
-                tracing::debug!(path = %self.path, %session, from = ?*state, to = ?after, "hold");
-                *state = after;
+            next = state.transition(session, input);
+            let changed = next != *state;
+            if changed {
+                tracing::debug!(path = %self.path, %session, from = ?*state, to = ?next, "hold");
+                *state = next;
             }
-            news
+            changed
         });
-        after
+        next
     }
 
     /// Takes in that the node is not there. Whose fault that is, the connection tells.
-    fn gone(&self, connection: ConnectionState) -> HoldState {
-        self.learn(Input::Connection(connection));
-        self.learn(Input::Gone)
+    fn on_node_gone(&self, connection: ConnectionState) -> HoldState {
+        self.apply(HoldEvent::Connection(connection));
+        self.apply(HoldEvent::NodeGone)
     }
 
     /// Takes in what a failed look says about the end of the hold; hands back what says nothing.
-    fn told_by(&self, error: Error, connection: ConnectionState) -> Result<HoldState, Error> {
+    fn on_read_error(&self, error: Error, connection: ConnectionState) -> Result<HoldState, Error> {
         match error.kind() {
-            ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.gone(connection)),
+            ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.on_node_gone(connection)),
             ErrorKind::SessionExpired => {
-                Ok(self.learn(Input::Connection(ConnectionState::Between)))
+                Ok(self.apply(HoldEvent::Connection(ConnectionState::NoSession)))
             }
-            ErrorKind::Closed => Ok(self.learn(Input::Connection(ConnectionState::Closed))),
+            ErrorKind::Closed => Ok(self.apply(HoldEvent::Connection(ConnectionState::Closed))),
             _ => Err(error),
         }
     }
 }
 
 /// The task.
-struct Keeper {
-    told: Arc<Told>,
-    connection: Connection,
+struct HoldTask {
+    shared: Arc<Shared>,
+    connection: ConnectionMonitor,
     watch: Option<OneshotWatch>,
     /// Here, so that it stops when the hold is lost even if its guard is kept.
     _heartbeat: QuorumHeartbeat,
 }
 
 /// A read of the own node under way, with a new watch where the old one is used up.
-type Look = Pin<Box<dyn Future<Output = Seen> + Send>>;
-type Seen = Result<(NodeData, Option<OneshotWatch>), Error>;
+type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
+type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
 
-impl Keeper {
+impl HoldTask {
     async fn run(mut self) {
-        let session = self.told.stat.ephemeral_owner;
-        let mut look: Option<Look> = self.watch.is_none().then(|| self.look());
-        while !self.is_over(look.is_some()) {
-            let (own, looking) = (self.watch.as_mut(), look.as_mut());
+        let session = self.shared.stat.ephemeral_owner;
+        let mut pending_read: Option<ReadFuture> = self.watch.is_none().then(|| self.read_node());
+        while !self.is_finished(pending_read.is_some()) {
+            let (own_watch, read) = (self.watch.as_mut(), pending_read.as_mut());
             tokio::select! {
                 biased;
-                now = self.connection.changed() => {
-                    self.told.learn(Input::Connection(now));
+                state = self.connection.changed() => {
+                    self.shared.apply(HoldEvent::Connection(state));
                     // Released or not: with its session the node is nobody's.
-                    if now.session() != Some(session) {
+                    if state.session() != Some(session) {
                         return;
                     }
                     // A look that was under way saw another connection.
-                    look = matches!(now, ConnectionState::Connected(_)).then(|| self.look());
+                    pending_read = matches!(state, ConnectionState::Connected(_)).then(|| self.read_node());
                 }
-                event = async { match own { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
                     self.watch = None;
                     match event.kind {
                         // The client says what became of the session before it ends watches.
-                        EventKind::End => {
-                            self.told.learn(Input::Connection(self.connection.now()));
+                        EventKind::Closed => {
+                            self.shared.apply(HoldEvent::Connection(self.connection.state()));
                             return;
                         }
                         EventKind::Deleted => {
-                            self.told.gone(self.connection.now());
+                            self.shared.on_node_gone(self.connection.state());
                             return;
                         }
-                        _ => look = Some(self.look()),
+                        _ => pending_read = Some(self.read_node()),
                     }
                 }
-                seen = async { match looking { Some(look) => look.await, None => std::future::pending().await } } => {
-                    look = None;
-                    if self.saw(seen) {
+                result = async { match read { Some(pending_read) => pending_read.await, None => std::future::pending().await } } => {
+                    pending_read = None;
+                    if self.on_read_result(result) {
                         return;
                     }
                 }
@@ -286,20 +287,20 @@ impl Keeper {
     }
 
     /// Whether there is nothing left to keep watch over. A released hold is watched until its node is gone.
-    fn is_over(&self, looking: bool) -> bool {
-        match *self.told.state.borrow() {
+    fn is_finished(&self, is_reading: bool) -> bool {
+        match *self.shared.state.borrow() {
             HoldState::Lost(_) => true,
-            HoldState::Released => self.watch.is_none() && !looking,
+            HoldState::Released => self.watch.is_none() && !is_reading,
             _ => false,
         }
     }
 
-    fn look(&self) -> Look {
-        let told = Arc::clone(&self.told);
-        let watched = self.watch.is_some();
+    fn read_node(&self) -> ReadFuture {
+        let shared = Arc::clone(&self.shared);
+        let has_watch = self.watch.is_some();
         Box::pin(async move {
-            let read = told.client.get_data(told.path.as_path());
-            if watched {
+            let read = shared.client.get_data(shared.path.as_path());
+            if has_watch {
                 read.send().await.map(|node| (node, None))
             } else {
                 let (node, watch) = read.watch().send().await?;
@@ -309,33 +310,33 @@ impl Keeper {
     }
 
     /// Takes a look's result in; true if that is the end.
-    fn saw(&mut self, seen: Seen) -> bool {
-        match seen {
-            Ok((node, watch)) if is_same(&self.told.stat, &node.stat) => {
+    fn on_read_result(&mut self, result: ReadResult) -> bool {
+        match result {
+            Ok((node, watch)) if is_same_node(&self.shared.stat, &node.stat) => {
                 if watch.is_some() {
                     self.watch = watch;
                 }
                 let version = node.stat.version;
-                self.told.data.send_if_modified(|data| {
-                    let news = data.0 != version;
-                    if news {
+                self.shared.data.send_if_modified(|data| {
+                    let changed = data.0 != version;
+                    if changed {
                         *data = (version, node.data);
                     }
-                    news
+                    changed
                 });
-                self.told.learn(Input::Seen);
+                self.shared.apply(HoldEvent::NodeVerified);
                 false
             }
             Ok(_) => {
-                self.told.gone(self.connection.now());
+                self.shared.on_node_gone(self.connection.state());
                 true
             }
-            Err(error) => match self.told.told_by(error, self.connection.now()) {
+            Err(error) => match self.shared.on_read_error(error, self.connection.state()) {
                 Ok(state) => state.is_final(),
                 Err(error) => {
                     // The node cannot be read (its access list was changed): in doubt is all that can be said.
-                    let what = "the own node cannot be verified";
-                    self.told.client.report_background_error(what, error);
+                    let context = "the own node cannot be verified";
+                    self.shared.client.report_background_error(context, error);
                     false
                 }
             },
@@ -343,8 +344,8 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for HoldTask {
     fn drop(&mut self) {
-        self.told.learn(Input::Unattended);
+        self.shared.apply(HoldEvent::TaskDropped);
     }
 }

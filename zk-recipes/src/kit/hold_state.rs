@@ -22,7 +22,7 @@ pub enum HoldState {
     /// ends the session, and when that is cannot be known here: stop what must not happen twice.
     Suspended,
     /// Over, against our will. Final.
-    Lost(Loss),
+    Lost(LossReason),
     /// Let go by its owner, finally or with the node's end still on its way. Final.
     Released,
 }
@@ -34,14 +34,14 @@ impl HoldState {
     }
 
     /// What is known of several holds together: no more than of the worst of them.
-    pub(crate) fn and(self, other: Self) -> Self {
-        let gravity = |state| match state {
+    pub(crate) fn worst(self, other: Self) -> Self {
+        let severity = |state| match state {
             Self::Held => 0,
             Self::Suspended => 1,
             Self::Released => 2,
             Self::Lost(_) => 3,
         };
-        if gravity(other) > gravity(self) {
+        if severity(other) > severity(self) {
             other
         } else {
             self
@@ -49,38 +49,38 @@ impl HoldState {
     }
 
     /// The next state.
-    pub(crate) fn after(self, session: SessionId, input: Input) -> Self {
+    pub(crate) fn transition(self, session: SessionId, event: HoldEvent) -> Self {
         if self.is_final() {
             return self;
         }
-        match input {
-            Input::Connection(ConnectionState::Closed) => Self::Lost(Loss::ClientClosed),
-            Input::Connection(connection) if connection.session() != Some(session) => {
-                Self::Lost(Loss::SessionEnded)
+        match event {
+            HoldEvent::Connection(ConnectionState::Closed) => Self::Lost(LossReason::ClientClosed),
+            HoldEvent::Connection(connection) if connection.session() != Some(session) => {
+                Self::Lost(LossReason::SessionEnded)
             }
-            Input::Connection(ConnectionState::Suspended(_)) => Self::Suspended,
+            HoldEvent::Connection(ConnectionState::Suspended(_)) => Self::Suspended,
             // Back, but with what? Whoever was in doubt stays in doubt until the node was seen.
-            Input::Connection(_) => self,
-            Input::Seen => Self::Held,
-            Input::Gone => Self::Lost(Loss::NodeDeleted),
-            Input::Unattended => Self::Lost(Loss::Unattended),
-            Input::HandedOver => Self::Lost(Loss::HandedOver),
-            Input::Released => Self::Released,
+            HoldEvent::Connection(_) => self,
+            HoldEvent::NodeVerified => Self::Held,
+            HoldEvent::NodeGone => Self::Lost(LossReason::NodeDeleted),
+            HoldEvent::TaskDropped => Self::Lost(LossReason::RuntimeShutdown),
+            HoldEvent::HandedOver => Self::Lost(LossReason::HandedOver),
+            HoldEvent::Released => Self::Released,
         }
     }
 }
 
 /// What is learned of a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Input {
+pub(crate) enum HoldEvent {
     /// The session's connection changed.
     Connection(ConnectionState),
     /// The node was read, over a connection that still stands: it is there and ours.
-    Seen,
+    NodeVerified,
     /// The node is not there.
-    Gone,
+    NodeGone,
     /// The task that kept watch is no more.
-    Unattended,
+    TaskDropped,
     /// Somebody else is to have it: work under it has to end.
     HandedOver,
     /// The owner lets go.
@@ -90,7 +90,7 @@ pub(crate) enum Input {
 /// How something held was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Loss {
+pub enum LossReason {
     /// The session expired, or this client stopped trusting it: its ephemeral nodes are gone or about to go.
     SessionEnded,
     /// The node was deleted, by somebody else or by the server as the first that was heard of the end of the session.
@@ -98,19 +98,19 @@ pub enum Loss {
     /// The client was closed.
     ClientClosed,
     /// The runtime that the hold was acquired on is gone, and with it the task that watched over it.
-    Unattended,
+    RuntimeShutdown,
     /// This process gave the leadership to somebody else, who has it when the last guard is gone; so to
     /// [release](crate::Guard::release) that is no error. See [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over).
     HandedOver,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::SessionEnded => "the session ended",
             Self::NodeDeleted => "its node was deleted",
             Self::ClientClosed => "the client was closed",
-            Self::Unattended => "the runtime it was acquired on is gone",
+            Self::RuntimeShutdown => "the runtime it was acquired on is gone",
             Self::HandedOver => "the leadership was handed over",
         })
     }
@@ -120,104 +120,110 @@ impl fmt::Display for Loss {
 mod tests {
     use super::*;
 
-    const MINE: SessionId = SessionId(7);
-    const NEXT: SessionId = SessionId(8);
-    const ALL_INPUTS: [Input; 10] = [
-        Input::Connection(ConnectionState::Connected(MINE)),
-        Input::Connection(ConnectionState::Connected(NEXT)),
-        Input::Connection(ConnectionState::Suspended(MINE)),
-        Input::Connection(ConnectionState::Between),
-        Input::Connection(ConnectionState::Closed),
-        Input::Seen,
-        Input::Gone,
-        Input::Unattended,
-        Input::HandedOver,
-        Input::Released,
+    const OWN_SESSION: SessionId = SessionId(7);
+    const NEXT_SESSION: SessionId = SessionId(8);
+    const ALL_EVENTS: [HoldEvent; 10] = [
+        HoldEvent::Connection(ConnectionState::Connected(OWN_SESSION)),
+        HoldEvent::Connection(ConnectionState::Connected(NEXT_SESSION)),
+        HoldEvent::Connection(ConnectionState::Suspended(OWN_SESSION)),
+        HoldEvent::Connection(ConnectionState::NoSession),
+        HoldEvent::Connection(ConnectionState::Closed),
+        HoldEvent::NodeVerified,
+        HoldEvent::NodeGone,
+        HoldEvent::TaskDropped,
+        HoldEvent::HandedOver,
+        HoldEvent::Released,
     ];
 
-    fn run(inputs: &[Input]) -> HoldState {
-        inputs
-            .iter()
-            .fold(HoldState::Held, |state, input| state.after(MINE, *input))
+    fn run(events: &[HoldEvent]) -> HoldState {
+        events.iter().fold(HoldState::Held, |state, event| {
+            state.transition(OWN_SESSION, *event)
+        })
     }
 
     #[test]
-    fn a_reconnection_alone_does_not_give_trust_back() {
+    fn reconnect_stays_suspended_until_node_is_verified() {
         let (down, up) = (
-            Input::Connection(ConnectionState::Suspended(MINE)),
-            Input::Connection(ConnectionState::Connected(MINE)),
+            HoldEvent::Connection(ConnectionState::Suspended(OWN_SESSION)),
+            HoldEvent::Connection(ConnectionState::Connected(OWN_SESSION)),
         );
         assert_eq!(run(&[down]), HoldState::Suspended);
         assert_eq!(run(&[down, up]), HoldState::Suspended);
-        assert_eq!(run(&[down, up, Input::Seen]), HoldState::Held);
+        assert_eq!(run(&[down, up, HoldEvent::NodeVerified]), HoldState::Held);
         assert_eq!(
-            run(&[down, up, Input::Gone]),
-            HoldState::Lost(Loss::NodeDeleted)
+            run(&[down, up, HoldEvent::NodeGone]),
+            HoldState::Lost(LossReason::NodeDeleted)
         );
     }
 
     #[test]
-    fn curator_206_another_session_is_a_loss_whatever_came_between() {
+    fn curator_206_session_change_always_loses_hold() {
         for connection in [
-            ConnectionState::Connected(NEXT),
-            ConnectionState::Suspended(NEXT),
-            ConnectionState::Between,
+            ConnectionState::Connected(NEXT_SESSION),
+            ConnectionState::Suspended(NEXT_SESSION),
+            ConnectionState::NoSession,
         ] {
             assert_eq!(
-                run(&[Input::Connection(connection)]),
-                HoldState::Lost(Loss::SessionEnded)
+                run(&[HoldEvent::Connection(connection)]),
+                HoldState::Lost(LossReason::SessionEnded)
             );
         }
-        let back = [
-            Input::Connection(ConnectionState::Connected(NEXT)),
-            Input::Connection(ConnectionState::Connected(MINE)),
-            Input::Seen,
+        let reconnects = [
+            HoldEvent::Connection(ConnectionState::Connected(NEXT_SESSION)),
+            HoldEvent::Connection(ConnectionState::Connected(OWN_SESSION)),
+            HoldEvent::NodeVerified,
         ];
-        assert_eq!(run(&back), HoldState::Lost(Loss::SessionEnded));
+        assert_eq!(run(&reconnects), HoldState::Lost(LossReason::SessionEnded));
     }
 
     #[test]
-    fn the_end_is_final() {
-        for end in [
+    fn final_states_ignore_all_events() {
+        for state in [
             HoldState::Released,
-            HoldState::Lost(Loss::NodeDeleted),
-            HoldState::Lost(Loss::Unattended),
-            HoldState::Lost(Loss::HandedOver),
+            HoldState::Lost(LossReason::NodeDeleted),
+            HoldState::Lost(LossReason::RuntimeShutdown),
+            HoldState::Lost(LossReason::HandedOver),
         ] {
-            for input in ALL_INPUTS {
-                assert_eq!(end.after(MINE, input), end);
+            for event in ALL_EVENTS {
+                assert_eq!(state.transition(OWN_SESSION, event), state);
             }
         }
     }
 
     #[test]
-    fn several_holds_are_as_good_as_the_worst() {
-        let by_gravity = [
+    fn combined_state_is_worst_of_holds() {
+        let by_severity = [
             HoldState::Held,
             HoldState::Suspended,
             HoldState::Released,
-            HoldState::Lost(Loss::SessionEnded),
+            HoldState::Lost(LossReason::SessionEnded),
         ];
-        for (at, worse) in by_gravity.into_iter().enumerate() {
-            for better in &by_gravity[..=at] {
-                assert_eq!((worse.and(*better), better.and(worse)), (worse, worse));
+        for (index, worse) in by_severity.into_iter().enumerate() {
+            for better in &by_severity[..=index] {
+                assert_eq!((worse.worst(*better), better.worst(worse)), (worse, worse));
             }
         }
-        let first = HoldState::Lost(Loss::NodeDeleted);
-        assert_eq!(first.and(HoldState::Lost(Loss::ClientClosed)), first);
+        let first = HoldState::Lost(LossReason::NodeDeleted);
+        assert_eq!(
+            first.worst(HoldState::Lost(LossReason::ClientClosed)),
+            first
+        );
     }
 
     #[test]
-    fn what_was_lost_says_how() {
-        assert_eq!(Loss::SessionEnded.to_string(), "the session ended");
-        assert_eq!(Loss::NodeDeleted.to_string(), "its node was deleted");
-        assert_eq!(Loss::ClientClosed.to_string(), "the client was closed");
+    fn loss_reason_displays_cause() {
+        assert_eq!(LossReason::SessionEnded.to_string(), "the session ended");
+        assert_eq!(LossReason::NodeDeleted.to_string(), "its node was deleted");
         assert_eq!(
-            Loss::Unattended.to_string(),
+            LossReason::ClientClosed.to_string(),
+            "the client was closed"
+        );
+        assert_eq!(
+            LossReason::RuntimeShutdown.to_string(),
             "the runtime it was acquired on is gone"
         );
         assert_eq!(
-            Loss::HandedOver.to_string(),
+            LossReason::HandedOver.to_string(),
             "the leadership was handed over"
         );
     }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_who_is_movable() {
+    fn node_name_encodes_movability() {
         for _ in 0..100 {
             for movable in [true, false] {
                 let name = format!("_c_{}-latch-0000000007", new_id(movable));
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_does_not_say_so_is_not_movable() {
+    fn name_without_v8_uuid_is_not_movable() {
         for name in [
             // Curator's.
             "_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-0000000001",

@@ -1,7 +1,7 @@
 //! What the nodes of queues are named, by Curator, by kazoo and here: a marker, and the sequence number behind it.
 //!
 //! Whoever knows all of them can tell that a path is used by a recipe whose nodes do not wait for its own: see
-//! [`Contenders::alone`](super::order::Contenders::alone).
+//! [`QueueRules::alone`](super::order::QueueRules::alone).
 
 /// Curator's mutex, and what is built on it: a `LeaderSelector`, and the queue before a semaphore's leases.
 pub(crate) const LOCK_NAME: &str = "lock-";
@@ -16,7 +16,7 @@ pub(crate) const KAZOO_LOCK_NAME: &str = "__lock__";
 pub(crate) const KAZOO_READER_NAME: &str = "__rlock__";
 
 /// All of these: the ones that can be children of a path that is contended for.
-pub(super) const QUEUEING: [&str; 6] = [
+pub(super) const CONTENDER_NAMES: [&str; 6] = [
     LOCK_NAME,
     LATCH_NAME,
     READER_NAME,
@@ -26,6 +26,6 @@ pub(super) const QUEUEING: [&str; 6] = [
 ];
 
 /// The children of a semaphore's path: where those who want a lease queue, and where leases are.
-pub(crate) const SEMAPHORE: [&str; 2] = ["locks", "leases"];
+pub(crate) const SEMAPHORE_CHILDREN: [&str; 2] = ["locks", "leases"];
 /// Curator's leases.
 pub(crate) const LEASE_NAME: &str = "lease-";

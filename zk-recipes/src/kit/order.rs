@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use zk_proto::Zxid;
 
-use super::names::QUEUEING;
+use super::names::CONTENDER_NAMES;
 use super::sequence::{self, Sequence};
 
 /// What the nodes of one kind of contender are named, and whom they wait for: this value is the rule of a queue.
@@ -22,7 +22,7 @@ pub(crate) struct Role {
     /// What stands before the sequence number at the name's end.
     marker: String,
     /// Whether several of this role hold together.
-    shares: bool,
+    is_shared: bool,
 }
 
 impl Role {
@@ -30,7 +30,7 @@ impl Role {
     pub(crate) fn exclusive(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
-            shares: false,
+            is_shared: false,
         }
     }
 
@@ -38,27 +38,27 @@ impl Role {
     pub(crate) fn shared(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
-            shares: true,
+            is_shared: true,
         }
     }
 }
 
 /// Which children of a path take part, by their names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Contenders {
+pub(crate) struct QueueRules {
     own: Role,
     others: Vec<Role>,
     /// Whether no other recipe may use the same path.
-    alone: bool,
+    rejects_other_recipes: bool,
 }
 
-/// When children were created, of those whose [numbers do not tell](Sequence::tells_order).
+/// When children were created, of those whose [numbers do not tell](Sequence::is_ordered).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Czxids(BTreeMap<String, Zxid>);
 
 impl Czxids {
     /// Notes the `czxid` of a child.
-    pub(crate) fn learn(&mut self, name: impl Into<String>, czxid: Zxid) {
+    pub(crate) fn insert(&mut self, name: impl Into<String>, czxid: Zxid) {
         self.0.insert(name.into(), czxid);
     }
 
@@ -81,18 +81,18 @@ impl Czxids {
     }
 }
 
-/// The order cannot be told by names: the `czxid` of these children is needed. [Learn](Czxids::learn) it and ask again; one that
+/// The order cannot be told by names: the `czxid` of these children is needed. [Learn](Czxids::insert) it and ask again; one that
 /// is not there any more is to be left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Undecided<'c>(pub(crate) Vec<&'c str>);
+pub(crate) struct MissingCzxids<'c>(pub(crate) Vec<&'c str>);
 
 /// A node's rank in the order of creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     /// Created while the parent's counter went up.
-    Counted(i32),
+    BySequence(i32),
     /// Created later. Several of one transaction have their numbers' order, as far as they have one.
-    Late(Zxid, u32),
+    ByCzxid(Zxid, u32),
 }
 
 /// A contender among others. Of two that somebody gave one rank, the name decides for everybody alike.
@@ -100,74 +100,74 @@ enum Rank {
 struct Ranked<'c> {
     rank: Rank,
     name: &'c str,
-    shares: bool,
+    is_shared: bool,
 }
 
 impl Ranked<'_> {
     fn waits_for(&self, other: &Self) -> bool {
         // A reader with a writer's number is that writer, which goes on as a reader. Neither waits for the other.
-        let is_the_same = self.rank == other.rank
-            && self.shares != other.shares
-            && matches!(self.rank, Rank::Counted(_));
-        other < self && !(self.shares && other.shares) && !is_the_same
+        let is_downgrade = self.rank == other.rank
+            && self.is_shared != other.is_shared
+            && matches!(self.rank, Rank::BySequence(_));
+        other < self && !(self.is_shared && other.is_shared) && !is_downgrade
     }
 }
 
 /// A contender's place in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InOrder<'c> {
+pub(crate) struct QueueEntry<'c> {
     pub(crate) name: &'c str,
     /// The place of the last one that it waits for, from 0; `None` for whoever holds.
     pub(crate) waits_for: Option<usize>,
 }
 
-impl Contenders {
+impl QueueRules {
     /// Those of one role.
-    pub(crate) fn of(own: Role) -> Self {
+    pub(crate) fn new(own: Role) -> Self {
         Self {
             own,
             others: Vec::new(),
-            alone: false,
+            rejects_other_recipes: false,
         }
     }
 
     /// Counts those of another role as well. All sequential children of a path draw from one counter, so they have one order.
     #[must_use]
-    pub(crate) fn and(mut self, other: Role) -> Self {
+    pub(crate) fn with_role(mut self, other: Role) -> Self {
         self.others.push(other);
         self
     }
 
     /// Refuses to take part behind the nodes of all other known recipes: they and ours do not wait for each other, and both would hold.
     #[must_use]
-    pub(crate) fn alone(mut self) -> Self {
-        self.alone = true;
+    pub(crate) fn reject_other_recipes(mut self) -> Self {
+        self.rejects_other_recipes = true;
         self
     }
 
     /// Whether no other recipe may use the same path.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.alone
+    pub(crate) fn rejects_other_recipes(&self) -> bool {
+        self.rejects_other_recipes
     }
 
-    /// A child of another recipe, if that must not use the same path, and was there before `mine`. Whoever came second is wrong here,
+    /// A child of another recipe, if that must not use the same path, and was there before `own_name`. Whoever came second is wrong here,
     /// and whoever holds already goes on.
-    pub(crate) fn wrong_beside<'c>(
+    pub(crate) fn find_conflict<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
-        mine: &str,
+        own_name: &str,
     ) -> Option<&'c str> {
-        if !self.alone {
+        if !self.rejects_other_recipes {
             return None;
         }
-        let (_, own) = self.read(mine)?;
+        let (_, own) = self.parse(own_name)?;
         // Where numbers tell no order both are refused.
         let came_first = |other: Sequence| {
-            !own.tells_order() || (other.tells_order() && other.number() < own.number())
+            !own.is_ordered() || (other.is_ordered() && other.number() < own.number())
         };
-        let mut strangers = children.into_iter().filter(|name| !self.includes(name));
-        strangers.find(|name| {
-            let mut known = QUEUEING.iter();
+        let mut foreign = children.into_iter().filter(|name| !self.is_contender(name));
+        foreign.find(|name| {
+            let mut known = CONTENDER_NAMES.iter();
             let other = known.find_map(|marker| sequence::split(name, marker));
             other.is_some_and(|(_, other)| came_first(other))
         })
@@ -179,110 +179,110 @@ impl Contenders {
     }
 
     /// The name of a node of ours in the place of another contender; `None` if that one's number does not tell its place.
-    pub(crate) fn in_place_of(&self, name: &str) -> Option<String> {
-        let (_, number) = self.read(name)?;
+    pub(crate) fn name_at_position_of(&self, name: &str) -> Option<String> {
+        let (_, number) = self.parse(name)?;
         let marker = self.marker();
         number
-            .tells_order()
+            .is_ordered()
             .then(|| format!("{marker}{:010}", number.number()))
     }
 
     /// Whether a child is a node of our own role.
-    pub(crate) fn is_own(&self, name: &str) -> bool {
+    pub(crate) fn has_own_role(&self, name: &str) -> bool {
         sequence::split(name, self.marker()).is_some()
     }
 
     /// Whether the names that a server makes of our marker can be told from others, whatever their number: those of an
     /// empty one, or of dashes, can not, and whoever looked for its own node would never find it.
-    pub(crate) fn can_be_told(&self) -> bool {
+    pub(crate) fn has_valid_marker(&self) -> bool {
         let marker = self.marker();
-        let read_back = |number: i32| {
+        let round_trips = |number: i32| {
             let name = format!("_c_id-{marker}{number:010}");
             sequence::split(&name, marker) == Some(("_c_id-", Sequence::new(number)))
         };
         !marker.contains('/')
             && [0, i32::MAX, -1, i32::MIN + 1, i32::MIN]
                 .into_iter()
-                .all(read_back)
+                .all(round_trips)
     }
 
     /// Whether nobody can come to stand ahead of a contender after its node was created. A writer that goes on as a reader does so, with
-    /// a node [in its place](Self::in_place_of).
-    pub(crate) fn only_newcomers_join(&self) -> bool {
+    /// a node [in its place](Self::name_at_position_of).
+    pub(crate) fn is_append_only(&self) -> bool {
         let mut roles = std::iter::once(&self.own).chain(&self.others);
-        !roles.any(|role| role.shares)
+        !roles.any(|role| role.is_shared)
     }
 
     /// Whether a child takes part.
-    pub(crate) fn includes(&self, name: &str) -> bool {
-        self.read(name).is_some()
+    pub(crate) fn is_contender(&self, name: &str) -> bool {
+        self.parse(name).is_some()
     }
 
     /// Whether a newcomer of ours would wait for one of these.
-    pub(crate) fn keep_waiting<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
-        let mut roles = children.into_iter().filter_map(|name| self.read(name));
-        roles.any(|(role, _)| !(role.shares && self.own.shares))
+    pub(crate) fn would_block<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
+        let mut roles = children.into_iter().filter_map(|name| self.parse(name));
+        roles.any(|(role, _)| !(role.is_shared && self.own.is_shared))
     }
 
     /// The child's role and number; `None` for a foreign child.
-    fn read(&self, name: &str) -> Option<(&Role, Sequence)> {
+    fn parse(&self, name: &str) -> Option<(&Role, Sequence)> {
         std::iter::once(&self.own)
             .chain(&self.others)
             .find_map(|role| Some((role, sequence::split(name, &role.marker)?.1)))
     }
 
-    /// All contenders among `children`, first come first; [`Undecided`], where more than one of them was created after the
+    /// All contenders among `children`, first come first; [`MissingCzxids`], where more than one of them was created after the
     /// parent's counter had come to its end.
-    pub(crate) fn in_order<'c>(
+    pub(crate) fn sort<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
         czxids: &Czxids,
-    ) -> Result<Vec<InOrder<'c>>, Undecided<'c>> {
+    ) -> Result<Vec<QueueEntry<'c>>, MissingCzxids<'c>> {
         let children = children.into_iter();
-        let contenders = children.filter_map(|name| Some((self.read(name)?, name)));
-        let mut contenders = ranked(contenders.collect(), czxids)?;
+        let contenders = children.filter_map(|name| Some((self.parse(name)?, name)));
+        let mut contenders = rank_all(contenders.collect(), czxids)?;
         contenders.sort_unstable();
-        let place = |(place, own): (usize, &Ranked<'c>)| InOrder {
+        let to_entry = |(to_entry, own): (usize, &Ranked<'c>)| QueueEntry {
             name: own.name,
-            waits_for: contenders[..place]
+            waits_for: contenders[..to_entry]
                 .iter()
                 .rposition(|other| own.waits_for(other)),
         };
-        Ok(contenders.iter().enumerate().map(place).collect())
+        Ok(contenders.iter().enumerate().map(to_entry).collect())
     }
 
-    /// How the node `mine` stands among `children`; [`Undecided`], where it is one of several that were created after the
+    /// How the node `own_name` stands among `children`; [`MissingCzxids`], where it is one of several that were created after the
     /// parent's counter had come to its end.
-    pub(crate) fn standing<'c>(
+    pub(crate) fn assess<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
-        mine: &str,
+        own_name: &str,
         czxids: &Czxids,
-    ) -> Result<Assessment<'c>, Undecided<'c>> {
-        let own = self.read(mine).map(|(_, number)| number);
+    ) -> Result<Assessment<'c>, MissingCzxids<'c>> {
+        let own = self.parse(own_name).map(|(_, number)| number);
         let mut foreign = None;
-        let mut there = false;
+        let mut is_present = false;
         let children = children.into_iter();
         let mut contenders = Vec::with_capacity(children.size_hint().0);
         for name in children {
-            let Some(read) = self.read(name) else {
+            let Some(parsed) = self.parse(name) else {
                 foreign = Some(name);
                 continue;
             };
-            there |= name == mine;
+            is_present |= name == own_name;
             // Whoever has a number that tells its rank is ahead of all who have none.
-            if read.1.tells_order() || !own.is_some_and(Sequence::tells_order) {
-                contenders.push((read, name));
+            if parsed.1.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
+                contenders.push((parsed, name));
             }
         }
-        let contenders = if there {
-            ranked(contenders, czxids)?
+        let contenders = if is_present {
+            rank_all(contenders, czxids)?
         } else {
             Vec::new()
         };
-        let Some(own) = contenders.iter().find(|other| other.name == mine) else {
+        let Some(own) = contenders.iter().find(|other| other.name == own_name) else {
             return Ok(Assessment {
-                standing: Standing::Vanished,
+                turn: Turn::NodeGone,
                 position: 0,
                 foreign,
             });
@@ -293,63 +293,63 @@ impl Contenders {
         });
         Ok(Assessment {
             position,
-            standing: match last {
-                None => Standing::Hold,
-                Some(last) => Standing::WaitFor(last.name),
+            turn: match last {
+                None => Turn::Granted,
+                Some(last) => Turn::WaitFor(last.name),
             },
             foreign,
         })
     }
 }
 
-fn ranked<'c>(
+fn rank_all<'c>(
     contenders: Vec<((&Role, Sequence), &'c str)>,
     czxids: &Czxids,
-) -> Result<Vec<Ranked<'c>>, Undecided<'c>> {
-    let late = contenders
+) -> Result<Vec<Ranked<'c>>, MissingCzxids<'c>> {
+    let overflowed = contenders
         .iter()
-        .filter(|((_, number), _)| !number.tells_order());
+        .filter(|((_, number), _)| !number.is_ordered());
     // One alone is behind all others, whenever it was created.
-    if late.clone().count() > 1 {
-        let unknown = late.filter(|(_, name)| czxids.get(name).is_none());
+    if overflowed.clone().count() > 1 {
+        let unknown = overflowed.filter(|(_, name)| czxids.get(name).is_none());
         let unknown: Vec<_> = unknown.map(|(_, name)| *name).collect();
         if !unknown.is_empty() {
-            return Err(Undecided(unknown));
+            return Err(MissingCzxids(unknown));
         }
     }
     let rank = |number: Sequence, name| {
-        if number.tells_order() {
-            return Rank::Counted(number.number());
+        if number.is_ordered() {
+            return Rank::BySequence(number.number());
         }
-        let since_the_last = number.number().wrapping_sub(i32::MAX).cast_unsigned();
-        Rank::Late(czxids.get(name).unwrap_or_default(), since_the_last)
+        let overflow_offset = number.number().wrapping_sub(i32::MAX).cast_unsigned();
+        Rank::ByCzxid(czxids.get(name).unwrap_or_default(), overflow_offset)
     };
     let contenders = contenders.into_iter();
     Ok(contenders
         .map(|((role, number), name)| Ranked {
             rank: rank(number, name),
             name,
-            shares: role.shares,
+            is_shared: role.is_shared,
         })
         .collect())
 }
 
 /// What a contender has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing<'c> {
+pub(crate) enum Turn<'c> {
     /// Its turn.
-    Hold,
+    Granted,
     /// Not before this child is gone.
     WaitFor(&'c str),
     /// The own node is not among the children: deleted, or gone with its session.
-    Vanished,
+    NodeGone,
 }
 
 /// A standing, and what else the list of children told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Assessment<'c> {
     /// What to do.
-    pub(crate) standing: Standing<'c>,
+    pub(crate) turn: Turn<'c>,
     /// How many must go first; 0 where the own node is not there.
     pub(crate) position: usize,
     /// A child that is no contender, if there is one: worth a warning, never waited for.
@@ -366,33 +366,33 @@ mod tests {
     const B: &str = "_c_00000000-0000-4000-8000-000000000000-lock-0000000002";
     const C: &str = "lock-0000000003";
 
-    fn locks() -> Contenders {
-        Contenders::of(Role::exclusive("lock-"))
+    fn locks() -> QueueRules {
+        QueueRules::new(Role::exclusive("lock-"))
     }
 
-    fn told<'c>(queue: Result<Vec<InOrder<'c>>, Undecided<'c>>) -> Vec<&'c str> {
+    fn names_of<'c>(queue: Result<Vec<QueueEntry<'c>>, MissingCzxids<'c>>) -> Vec<&'c str> {
         let queue = queue.expect("names that tell");
         queue.into_iter().map(|contender| contender.name).collect()
     }
 
-    fn mutex(children: &[&'static str], mine: &str) -> Assessment<'static> {
-        let found = locks().standing(children.iter().copied(), mine, &Czxids::default());
+    fn mutex(children: &[&'static str], own_name: &str) -> Assessment<'static> {
+        let found = locks().assess(children.iter().copied(), own_name, &Czxids::default());
         found.expect("names that tell")
     }
 
     #[test]
-    fn the_sequence_decides_and_not_the_protected_prefix() {
+    fn contenders_sort_by_sequence_not_protected_prefix() {
         let children = [C, B, A];
-        assert_eq!(mutex(&children, A).standing, Standing::Hold);
-        assert_eq!(mutex(&children, B).standing, Standing::WaitFor(A));
-        assert_eq!(mutex(&children, C).standing, Standing::WaitFor(B));
+        assert_eq!(mutex(&children, A).turn, Turn::Granted);
+        assert_eq!(mutex(&children, B).turn, Turn::WaitFor(A));
+        assert_eq!(mutex(&children, C).turn, Turn::WaitFor(B));
         assert_eq!(mutex(&children, C).position, 2);
-        let queue = locks().in_order([C, "x", B, A], &Czxids::default());
-        assert_eq!(told(queue), [A, B, C]);
+        let queue = locks().sort([C, "x", B, A], &Czxids::default());
+        assert_eq!(names_of(queue), [A, B, C]);
     }
 
     #[test]
-    fn curator_43_foreign_children_are_neither_waited_for_nor_let_in() {
+    fn curator_43_foreign_children_are_ignored() {
         for foreign in [
             "0",
             "aaa",
@@ -404,87 +404,92 @@ mod tests {
             let children = [foreign, A, B];
             let names = children.to_vec();
             let first = locks();
-            let first = first.standing(names.iter().copied(), A, &Czxids::default());
+            let first = first.assess(names.iter().copied(), A, &Czxids::default());
             let first = first.unwrap();
-            assert_eq!(
-                (first.standing, first.foreign),
-                (Standing::Hold, Some(foreign))
-            );
+            assert_eq!((first.turn, first.foreign), (Turn::Granted, Some(foreign)));
             let second = locks();
-            let second = second.standing(names.iter().copied(), B, &Czxids::default());
-            assert_eq!(second.unwrap().standing, Standing::WaitFor(A));
+            let second = second.assess(names.iter().copied(), B, &Czxids::default());
+            assert_eq!(second.unwrap().turn, Turn::WaitFor(A));
         }
     }
 
     #[test]
-    fn whoever_comes_second_to_a_path_of_another_recipe_is_refused() {
-        let latches = Contenders::of(Role::exclusive("latch-")).alone();
+    fn later_contender_conflicts_with_other_recipe_on_path() {
+        let latches = QueueRules::new(Role::exclusive("latch-")).reject_other_recipes();
         let (first, second) = ("_c_a-latch-0000000000", "_c_a-latch-0000000002");
-        for (mine, found) in [(first, None), (second, Some(A))] {
-            assert_eq!(latches.wrong_beside([first, C, A, second], mine), found);
+        for (own_name, found) in [(first, None), (second, Some(A))] {
+            assert_eq!(
+                latches.find_conflict([first, C, A, second], own_name),
+                found
+            );
         }
-        let late = "_c_a-latch-2147483647";
-        assert_eq!(latches.wrong_beside([late, A], late), Some(A));
-        assert_eq!(locks().wrong_beside([first, A], A), None);
+        let overflowed = "_c_a-latch-2147483647";
+        assert_eq!(latches.find_conflict([overflowed, A], overflowed), Some(A));
+        assert_eq!(locks().find_conflict([first, A], A), None);
         // Whoever waits for latches may stand behind them.
-        let respectful = locks().alone();
-        assert_eq!(respectful.wrong_beside([first, A], A), Some(first));
-        let respectful = respectful.and(Role::exclusive("latch-"));
-        assert_eq!(respectful.wrong_beside([first, A], A), None);
+        let strict = locks().reject_other_recipes();
+        assert_eq!(strict.find_conflict([first, A], A), Some(first));
+        let strict = strict.with_role(Role::exclusive("latch-"));
+        assert_eq!(strict.find_conflict([first, A], A), None);
         // Of whichever recipe they are.
-        for marker in QUEUEING {
+        for marker in CONTENDER_NAMES {
             let (before, after) = (
                 format!("id-{marker}0000000000"),
                 format!("{marker}0000000002"),
             );
-            let found = locks().alone();
-            let found = found.wrong_beside([&*after, &*before, A], A);
+            let found = locks().reject_other_recipes();
+            let found = found.find_conflict([&*after, &*before, A], A);
             assert_eq!(found, (marker != "lock-").then_some(&*before));
         }
         for foreign in ["README", "lease-0000000000", "__READ__", "leases"] {
-            assert_eq!(locks().alone().wrong_beside([foreign, A], A), None);
+            assert_eq!(
+                locks()
+                    .reject_other_recipes()
+                    .find_conflict([foreign, A], A),
+                None
+            );
         }
     }
 
     #[test]
-    fn curator_211_an_own_node_that_is_not_there_is_never_a_grant() {
-        assert_eq!(mutex(&[], A).standing, Standing::Vanished);
-        assert_eq!(mutex(&[B, C], A).standing, Standing::Vanished);
-        assert_eq!(mutex(&["stray"], "stray").standing, Standing::Vanished);
+    fn curator_211_missing_own_node_is_never_granted() {
+        assert_eq!(mutex(&[], A).turn, Turn::NodeGone);
+        assert_eq!(mutex(&[B, C], A).turn, Turn::NodeGone);
+        assert_eq!(mutex(&["stray"], "stray").turn, Turn::NodeGone);
         assert_eq!(mutex(&["stray"], A).foreign, Some("stray"));
     }
 
     /// On both servers: 2147483647 is given again and again, and what comes after it in 32 bits in between.
     #[test]
-    fn behind_the_last_number_creation_decides() {
+    fn czxid_orders_contenders_after_sequence_overflow() {
         const SENIOR: &str = "_c_ffffffff-0000-4000-8000-000000000000-lock-2147483647";
         const JUNIOR: &str = "_c_00000000-0000-4000-8000-000000000000-lock-2147483647";
         const IN_FLIGHT: &str = "_c_88888888-0000-4000-8000-000000000000-lock--2147483648";
         let locks = locks();
         let children = [JUNIOR, IN_FLIGHT, SENIOR, A];
         let mut czxids = Czxids::default();
-        czxids.learn(JUNIOR, Zxid(9));
+        czxids.insert(JUNIOR, Zxid(9));
         assert_eq!(
-            locks.standing(children, JUNIOR, &czxids),
-            Err(Undecided(vec![IN_FLIGHT, SENIOR]))
+            locks.assess(children, JUNIOR, &czxids),
+            Err(MissingCzxids(vec![IN_FLIGHT, SENIOR]))
         );
         // Whoever was counted does not need to know.
-        assert_eq!(mutex(&children, A).standing, Standing::Hold);
-        czxids.learn(SENIOR, Zxid(7));
-        czxids.learn(IN_FLIGHT, Zxid(8));
+        assert_eq!(mutex(&children, A).turn, Turn::Granted);
+        czxids.insert(SENIOR, Zxid(7));
+        czxids.insert(IN_FLIGHT, Zxid(8));
         let queue = [A, SENIOR, IN_FLIGHT, JUNIOR];
-        assert_eq!(told(locks.in_order(children, &czxids)), queue);
+        assert_eq!(names_of(locks.sort(children, &czxids)), queue);
         for pair in queue.windows(2) {
-            let found = locks.standing(children, pair[1], &czxids).unwrap();
-            assert_eq!(found.standing, Standing::WaitFor(pair[0]));
+            let found = locks.assess(children, pair[1], &czxids).unwrap();
+            assert_eq!(found.turn, Turn::WaitFor(pair[0]));
         }
         // The first one behind the counted ones is last in any case.
-        let found = locks.standing([SENIOR, A], SENIOR, &Czxids::default());
-        assert_eq!(found.unwrap().standing, Standing::WaitFor(A));
+        let found = locks.assess([SENIOR, A], SENIOR, &Czxids::default());
+        assert_eq!(found.unwrap().turn, Turn::WaitFor(A));
     }
 
     #[test]
-    fn several_of_one_transaction_have_one_order() {
+    fn equal_czxids_are_ordered_by_wrapped_sequence() {
         let (one, two, three) = (
             "b-lock-2147483647",
             "a-lock--2147483648",
@@ -492,67 +497,67 @@ mod tests {
         );
         let mut czxids = Czxids::default();
         for name in [one, two, three] {
-            czxids.learn(name, Zxid(5));
+            czxids.insert(name, Zxid(5));
         }
-        let queue = locks().in_order([three, one, two], &czxids);
-        assert_eq!(told(queue), [one, two, three]);
+        let queue = locks().sort([three, one, two], &czxids);
+        assert_eq!(names_of(queue), [one, two, three]);
     }
 
     #[test]
-    fn respected_names_share_the_order() {
+    fn extra_lock_names_share_one_queue() {
         let kazoo = "2f3c__lock__0000000001";
-        let mine = "_c_00000000-0000-4000-8000-000000000000-lock-0000000002";
-        assert_eq!(mutex(&[kazoo, mine], mine).standing, Standing::Hold);
-        let both = locks().and(Role::exclusive("__lock__"));
+        let own_name = "_c_00000000-0000-4000-8000-000000000000-lock-0000000002";
+        assert_eq!(mutex(&[kazoo, own_name], own_name).turn, Turn::Granted);
+        let both = locks().with_role(Role::exclusive("__lock__"));
         let assessment = both
-            .standing([kazoo, mine], mine, &Czxids::default())
+            .assess([kazoo, own_name], own_name, &Czxids::default())
             .unwrap();
         assert_eq!(
-            (assessment.standing, assessment.foreign),
-            (Standing::WaitFor(kazoo), None)
+            (assessment.turn, assessment.foreign),
+            (Turn::WaitFor(kazoo), None)
         );
     }
 
     #[test]
-    fn markers_that_cannot_be_read_back_are_known() {
+    fn ambiguous_markers_are_invalid() {
         for marker in ["lock-", "__lock__", "0", "1-", "é", "-latch"] {
             assert!(
-                Contenders::of(Role::exclusive(marker)).can_be_told(),
+                QueueRules::new(Role::exclusive(marker)).has_valid_marker(),
                 "{marker}"
             );
         }
         for marker in ["", "-", "--", "a/b", "/"] {
             assert!(
-                !Contenders::of(Role::exclusive(marker)).can_be_told(),
+                !QueueRules::new(Role::exclusive(marker)).has_valid_marker(),
                 "{marker}"
             );
         }
     }
 
     #[test]
-    fn a_forged_equal_number_has_one_winner() {
+    fn duplicate_sequence_numbers_grant_one_holder() {
         let (one, two) = ("a-lock-0000000001", "b-lock-0000000001");
-        assert_eq!(mutex(&[two, one], one).standing, Standing::Hold);
-        assert_eq!(mutex(&[two, one], two).standing, Standing::WaitFor(one));
+        assert_eq!(mutex(&[two, one], one).turn, Turn::Granted);
+        assert_eq!(mutex(&[two, one], two).turn, Turn::WaitFor(one));
     }
 
-    fn readers() -> Contenders {
-        Contenders::of(Role::shared("__READ__")).and(Role::exclusive("__WRIT__"))
+    fn readers() -> QueueRules {
+        QueueRules::new(Role::shared("__READ__")).with_role(Role::exclusive("__WRIT__"))
     }
 
-    fn writers() -> Contenders {
-        Contenders::of(Role::exclusive("__WRIT__")).and(Role::shared("__READ__"))
+    fn writers() -> QueueRules {
+        QueueRules::new(Role::exclusive("__WRIT__")).with_role(Role::shared("__READ__"))
     }
 
-    fn standing<'c>(rule: &Contenders, children: &[&'c str], mine: &str) -> (Standing<'c>, usize) {
-        let found = rule.standing(children.iter().copied(), mine, &Czxids::default());
+    fn assess<'c>(rules: &QueueRules, children: &[&'c str], own_name: &str) -> (Turn<'c>, usize) {
+        let found = rules.assess(children.iter().copied(), own_name, &Czxids::default());
         let found = found.expect("names that tell");
-        (found.standing, found.position)
+        (found.turn, found.position)
     }
 
     /// kazoo 649: a reader that looked at writers behind it would wait for them, and they for it.
     #[test]
-    fn readers_wait_for_the_last_writer_ahead_and_writers_for_whoever_is_ahead() {
+    fn reader_waits_for_preceding_writer_and_writer_for_predecessor() {
         let queue = [
             "r-__READ__0000000001",
             "w-__WRIT__0000000002",
@@ -561,51 +566,47 @@ mod tests {
             "r-__READ__0000000005",
             "w-__WRIT__0000000006",
         ];
-        for (place, expected) in [
-            (0, (Standing::Hold, 0)),
-            (1, (Standing::WaitFor(queue[0]), 1)),
-            (2, (Standing::WaitFor(queue[1]), 1)),
-            (3, (Standing::WaitFor(queue[2]), 3)),
-            (4, (Standing::WaitFor(queue[3]), 2)),
-            (5, (Standing::WaitFor(queue[4]), 5)),
+        for (index, expected) in [
+            (0, (Turn::Granted, 0)),
+            (1, (Turn::WaitFor(queue[0]), 1)),
+            (2, (Turn::WaitFor(queue[1]), 1)),
+            (3, (Turn::WaitFor(queue[2]), 3)),
+            (4, (Turn::WaitFor(queue[3]), 2)),
+            (5, (Turn::WaitFor(queue[4]), 5)),
         ] {
-            let rule = if place % 2 == 0 { readers() } else { writers() };
-            assert_eq!(standing(&rule, &queue, queue[place]), expected, "{place}");
+            let rules = if index % 2 == 0 { readers() } else { writers() };
+            assert_eq!(assess(&rules, &queue, queue[index]), expected, "{index}");
         }
         let others = ["r-__READ__0000000001", "r-__READ__0000000003"];
-        assert_eq!(
-            standing(&readers(), &others, others[1]),
-            (Standing::Hold, 0)
-        );
+        assert_eq!(assess(&readers(), &others, others[1]), (Turn::Granted, 0));
     }
 
     /// CURATOR-276, CURATOR-621: a writer that goes on as a reader has a reader's node with its own number.
     #[test]
-    fn curator_276_a_writer_that_goes_on_as_a_reader_keeps_its_place() {
+    fn curator_276_downgraded_writer_keeps_queue_position() {
         for (writer, reader) in [
             ("a-__WRIT__0000000002", "b-__READ__0000000002"),
             ("b-__WRIT__0000000002", "a-__READ__0000000002"),
         ] {
-            let name = readers().in_place_of(writer).expect("a number that tells");
+            let name = readers()
+                .name_at_position_of(writer)
+                .expect("a number that tells");
             assert!(reader.ends_with(&name));
             let next = "n-__WRIT__0000000003";
             let both = [next, reader, writer];
-            assert_eq!(standing(&readers(), &both, reader).0, Standing::Hold);
-            assert_eq!(standing(&writers(), &both, writer).0, Standing::Hold);
-            assert_eq!(standing(&writers(), &both, next).1, 2);
+            assert_eq!(assess(&readers(), &both, reader).0, Turn::Granted);
+            assert_eq!(assess(&writers(), &both, writer).0, Turn::Granted);
+            assert_eq!(assess(&writers(), &both, next).1, 2);
             let left = [next, reader];
-            assert_eq!(
-                standing(&writers(), &left, next),
-                (Standing::WaitFor(reader), 1)
-            );
+            assert_eq!(assess(&writers(), &left, next), (Turn::WaitFor(reader), 1));
         }
     }
 
     /// There the order is that of creation, and a node that is made later is behind all others.
     #[test]
-    fn behind_the_last_number_nobody_takes_the_place_of_another() {
+    fn position_cannot_be_shared_after_sequence_overflow() {
         for name in ["__WRIT__2147483647", "__WRIT__-2147483648", "other"] {
-            assert_eq!(readers().in_place_of(name), None);
+            assert_eq!(readers().name_at_position_of(name), None);
         }
     }
 
@@ -614,70 +615,70 @@ mod tests {
 
         /// What the queue shows of a contender is what that one finds.
         #[test]
-        fn a_queue_is_seen_alike_by_all(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {
-            let names: Vec<_> = numbers.iter().enumerate().map(|(at, (number, reads))| {
-                format!("{at:02}-{}{number:010}", if *reads { "__READ__" } else { "__WRIT__" })
+        fn sorted_queue_agrees_with_each_contenders_assessment(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {
+            let names: Vec<_> = numbers.iter().enumerate().map(|(i, (number, is_reader))| {
+                format!("{i:02}-{}{number:010}", if *is_reader { "__READ__" } else { "__WRIT__" })
             }).collect();
             let all = || names.iter().map(String::as_str);
-            let queue = readers().in_order(all(), &Czxids::default()).expect("names that tell");
+            let queue = readers().sort(all(), &Czxids::default()).expect("names that tell");
             for own in &queue {
-                let rule = if own.name.contains("__READ__") { readers() } else { writers() };
-                let found = rule.standing(all(), own.name, &Czxids::default()).expect("names that tell");
+                let rules = if own.name.contains("__READ__") { readers() } else { writers() };
+                let found = rules.assess(all(), own.name, &Czxids::default()).expect("names that tell");
                 let expected = match own.waits_for {
-                    None => Standing::Hold,
-                    Some(place) => Standing::WaitFor(queue[place].name),
+                    None => Turn::Granted,
+                    Some(index) => Turn::WaitFor(queue[index].name),
                 };
-                prop_assert_eq!(found.standing, expected);
+                prop_assert_eq!(found.turn, expected);
             }
         }
 
         /// Nodes as a server names them, with its counter anywhere, seen by each of them.
         #[test]
-        fn exactly_one_holds_and_nobody_is_watched_twice(
+        fn first_contender_holds_and_others_watch_predecessor(
             start in prop_oneof![0..i32::MAX, i32::MAX - 50..=i32::MAX],
             gaps in proptest::collection::vec((1..1000i32, any::<bool>()), 1..40),
             seed: u64,
         ) {
             let (mut counter, mut in_flight) = (start, start);
             let mut czxids = Czxids::default();
-            let mut names: Vec<String> = gaps.iter().enumerate().map(|(at, (gap, pipelined))| {
+            let mut names: Vec<String> = gaps.iter().enumerate().map(|(i, (gap, pipelined))| {
                 // What is on its way counts on; what is done does not go beyond the end.
                 in_flight = if *pipelined { in_flight } else { counter };
-                let name = format!("_c_{:08x}-lock-{in_flight:010}", seed ^ (*gap as u64) ^ ((at as u64) << 32));
+                let name = format!("_c_{:08x}-lock-{in_flight:010}", seed ^ (*gap as u64) ^ ((i as u64) << 32));
                 in_flight = in_flight.wrapping_add(*gap);
                 counter = counter.saturating_add(*gap);
-                czxids.learn(name.as_str(), Zxid(1 + at as i64));
+                czxids.insert(name.as_str(), Zxid(1 + i as i64));
                 name
             }).collect();
             let order = names.clone();
             names.rotate_left(seed as usize % gaps.len());
             let locks = locks();
             let all = || names.iter().map(String::as_str);
-            prop_assert_eq!(told(locks.in_order(all(), &czxids)), order.iter().collect::<Vec<_>>());
-            for (place, mine) in order.iter().enumerate() {
-                let found = locks.standing(all(), mine, &czxids).unwrap();
-                prop_assert_eq!(found.position, place);
-                match place.checked_sub(1) {
-                    None => prop_assert_eq!(found.standing, Standing::Hold),
-                    Some(before) => prop_assert_eq!(found.standing, Standing::WaitFor(&order[before])),
+            prop_assert_eq!(names_of(locks.sort(all(), &czxids)), order.iter().collect::<Vec<_>>());
+            for (index, own_name) in order.iter().enumerate() {
+                let found = locks.assess(all(), own_name, &czxids).unwrap();
+                prop_assert_eq!(found.position, index);
+                match index.checked_sub(1) {
+                    None => prop_assert_eq!(found.turn, Turn::Granted),
+                    Some(before) => prop_assert_eq!(found.turn, Turn::WaitFor(&order[before])),
                 }
             }
         }
 
         #[test]
-        fn no_list_of_names_confuses_it(names: Vec<String>, numbers: Vec<i32>) {
+        fn arbitrary_child_names_are_handled_consistently(names: Vec<String>, numbers: Vec<i32>) {
             let forged: Vec<_> = numbers.iter().map(|number| format!("lock-{number:010}")).collect();
             let all = || names.iter().chain(&forged).map(String::as_str);
             let locks = locks();
             let mut czxids = Czxids::default();
-            while let Err(Undecided(unknown)) = locks.in_order(all(), &czxids) {
+            while let Err(MissingCzxids(unknown)) = locks.sort(all(), &czxids) {
                 prop_assert!(!unknown.is_empty());
-                unknown.iter().for_each(|name| czxids.learn(*name, Zxid(0)));
+                unknown.iter().for_each(|name| czxids.insert(*name, Zxid(0)));
             }
-            prop_assert_eq!(locks.in_order(all(), &czxids).unwrap().len(), forged.len());
-            for mine in all() {
-                let found = locks.standing(all(), mine, &czxids).unwrap();
-                prop_assert_eq!(found.standing == Standing::Vanished, !locks.includes(mine));
+            prop_assert_eq!(locks.sort(all(), &czxids).unwrap().len(), forged.len());
+            for own_name in all() {
+                let found = locks.assess(all(), own_name, &czxids).unwrap();
+                prop_assert_eq!(found.turn == Turn::NodeGone, !locks.is_contender(own_name));
             }
         }
     }

@@ -12,43 +12,43 @@ use uuid::Uuid;
 use zk_client::{Client, NodeData};
 use zk_proto::{ErrorCode, ZPath, ZPathBuf};
 
-use super::connection::Connection;
+use super::attempt_error::AttemptError;
+use super::client_views::{with_bounded_retry, with_unlimited_retry};
+use super::connection::ConnectionMonitor;
 use super::hold_state::HoldState;
 use super::movable::new_id;
-use super::names::{LEASE_NAME, SEMAPHORE};
-use super::node::MAX_DATA;
-use super::order::{Contenders, Czxids, Undecided};
-use super::patience::ANSWERS;
+use super::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
+use super::node::MAX_DATA_BYTES;
+use super::order::{Czxids, MissingCzxids, QueueRules};
 use super::sequence;
-use super::setback::Setback;
-use super::views::{asking, patient};
+use super::wait_timeout::REPLY_TIMEOUT;
 use crate::error::{Error, ErrorKind};
 use crate::participant::{Explanation, Participant};
 
 /// How many nodes are asked about at once.
-const MAX_READS: usize = 256;
+const MAX_CONCURRENT_READS: usize = 256;
 
 /// A path whose children queue, and how we take part.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) client: Client,
     /// For what fails without a server.
-    pub(crate) asking: Client,
+    pub(crate) bounded_client: Client,
     pub(crate) path: ZPathBuf,
-    pub(crate) contenders: Contenders,
+    pub(crate) rules: QueueRules,
     /// What our nodes hold; `None`: the client's default, asked at each create.
     data: Option<Bytes>,
     /// Whether a wait fails with its session.
-    pub(crate) fails_with_session: bool,
+    pub(crate) fail_on_session_loss: bool,
     movable: bool,
-    pub(crate) leaving: Arc<Leaving>,
+    pub(crate) pending_releases: Arc<PendingReleases>,
 }
 
 /// What can be said of a queue beside its path and who takes part.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueOptions {
     pub(crate) data: Option<Bytes>,
-    pub(crate) fails_with_session: bool,
+    pub(crate) fail_on_session_loss: bool,
     /// Whether others may [move](super::movable) us to the end.
     pub(crate) movable: bool,
 }
@@ -58,35 +58,35 @@ impl Queue {
     pub(crate) fn new(
         client: &Client,
         path: &str,
-        contenders: Contenders,
+        rules: QueueRules,
         options: QueueOptions,
     ) -> Result<Self, Error> {
         let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
         let parent = ZPathBuf::new(path).map_err(bad_path)?;
-        let marker = contenders.marker();
-        if !contenders.can_be_told() {
+        let marker = rules.marker();
+        if !rules.has_valid_marker() {
             return Err(Error::new(path, ErrorKind::BadName(marker.to_owned())));
         }
         parent
             .join(&format!("{marker}0000000000"))
             .map_err(bad_path)?;
         let bytes = options.data.as_ref().map_or(0, Bytes::len);
-        if bytes > MAX_DATA {
+        if bytes > MAX_DATA_BYTES {
             let kind = ErrorKind::TooLarge {
                 bytes,
-                limit: MAX_DATA,
+                limit: MAX_DATA_BYTES,
             };
             return Err(Error::new(path, kind));
         }
         Ok(Self {
-            client: patient(client),
-            asking: asking(client),
+            client: with_unlimited_retry(client),
+            bounded_client: with_bounded_retry(client),
             path: parent,
-            contenders,
+            rules,
             data: options.data,
-            fails_with_session: options.fails_with_session,
+            fail_on_session_loss: options.fail_on_session_loss,
             movable: options.movable,
-            leaving: Arc::default(),
+            pending_releases: Arc::default(),
         })
     }
 
@@ -106,20 +106,18 @@ impl Queue {
     }
 
     /// Whether whoever came now would have to wait.
-    pub(crate) async fn is_taken(&self) -> Result<bool, Setback> {
-        let children = self.children(&self.asking).await?;
-        Ok(self
-            .contenders
-            .keep_waiting(children.iter().map(String::as_str)))
+    pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
+        let children = self.children(&self.bounded_client).await?;
+        Ok(self.rules.would_block(children.iter().map(String::as_str)))
     }
 
     /// Whether this child holds now. For the log only: false where its name does not tell, or no server answers.
     pub(crate) async fn is_held_by(&self, child: &str) -> bool {
-        let Ok(children) = self.children(&self.asking).await else {
+        let Ok(children) = self.children(&self.bounded_client).await else {
             return false;
         };
         let names = children.iter().map(String::as_str);
-        let queue = self.contenders.in_order(names, &Czxids::default());
+        let queue = self.rules.sort(names, &Czxids::default());
         queue.is_ok_and(|queue| {
             let mut holders = queue.iter().filter(|other| other.waits_for.is_none());
             holders.any(|holder| holder.name == child)
@@ -127,17 +125,15 @@ impl Queue {
     }
 
     /// How many take part now.
-    pub(crate) async fn count_now(&self) -> Result<u32, Error> {
-        let children = self.children(&self.asking).await;
-        let children = children.map_err(|error| Error::failed(self.path(), error))?;
+    pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
+        let children = self.children(&self.bounded_client).await;
+        let children = children.map_err(|error| Error::from_client(self.path(), error))?;
         Ok(self.count(&children))
     }
 
     /// How many of these children take part.
     pub(crate) fn count(&self, children: &[String]) -> u32 {
-        let contenders = children
-            .iter()
-            .filter(|name| self.contenders.includes(name));
+        let contenders = children.iter().filter(|name| self.rules.is_contender(name));
         u32::try_from(contenders.count()).unwrap_or(u32::MAX)
     }
 
@@ -152,16 +148,21 @@ impl Queue {
 
     /// The node of a lease, if no other recipe may use this path, and a semaphore does whose leases are out. It asks only where both
     /// children of a semaphore are among `children`.
-    pub(crate) async fn lease_beside(
+    pub(crate) async fn find_conflicting_lease(
         &self,
         children: &[String],
     ) -> Result<Option<String>, zk_client::Error> {
-        let is_there = |below: &&str| children.iter().any(|name| name == below);
-        if !(self.contenders.is_alone() && SEMAPHORE.iter().all(is_there)) {
+        let exists = |child: &&str| children.iter().any(|name| name == child);
+        if !(self.rules.rejects_other_recipes() && SEMAPHORE_CHILDREN.iter().all(exists)) {
             return Ok(None);
         }
-        let [_, leases] = SEMAPHORE;
-        let found = match self.client.get_children(self.child(leases)).send().await {
+        let [_, leases] = SEMAPHORE_CHILDREN;
+        let found = match self
+            .client
+            .get_children(self.child_path(leases))
+            .send()
+            .await
+        {
             Ok(found) => found.names,
             // Deleted since, or of somebody whose leases are not for this client.
             Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {
@@ -176,15 +177,15 @@ impl Queue {
 
     /// All who take part, first come first, each as of one moment, and who does not.
     pub(crate) async fn explain(&self) -> Result<Explanation, Error> {
-        let told = self.look_at_all().await;
-        told.map_err(|error| Error::failed(self.path(), error))
+        let result = self.read_explanation().await;
+        result.map_err(|error| Error::from_client(self.path(), error))
     }
 
     /// The node of the one who came first; `None` if nobody takes part.
     pub(crate) async fn first(&self) -> Result<Option<ZPathBuf>, zk_client::Error> {
         let (children, czxids) = self.list(&self.client).await?;
         let names = children.iter().map(String::as_str);
-        let queue = self.contenders.in_order(names, &czxids);
+        let queue = self.rules.sort(names, &czxids);
         let queue = queue.expect("the order is clear");
         let path = |name| {
             self.path
@@ -200,38 +201,38 @@ impl Queue {
         let mut czxids = Czxids::default();
         loop {
             let names = children.iter().map(String::as_str);
-            let Err(undecided) = self.contenders.in_order(names, &czxids) else {
+            let Err(missing) = self.rules.sort(names, &czxids) else {
                 return Ok((children, czxids));
             };
-            let gone = self.learn(client, &undecided, &mut czxids).await?;
+            let gone = self.fetch_czxids(client, &missing, &mut czxids).await?;
             children.retain(|name| !gone.contains(name));
         }
     }
 
-    async fn look_at_all(&self) -> Result<Explanation, zk_client::Error> {
+    async fn read_explanation(&self) -> Result<Explanation, zk_client::Error> {
         let (mut children, czxids, nodes) = loop {
-            let (children, czxids) = self.list(&self.asking).await?;
-            let nodes = self.read(&children).await?;
+            let (children, czxids) = self.list(&self.bounded_client).await?;
+            let nodes = self.read_contenders(&children).await?;
             // If all have gone since the list was read, others can have come before the last one went.
             if !nodes.is_empty() || self.count(&children) == 0 {
                 break (children, czxids, nodes);
             }
         };
         // Without those that were gone when they were read: nobody waits for them.
-        children.retain(|name| nodes.contains_key(name) || !self.contenders.includes(name));
+        children.retain(|name| nodes.contains_key(name) || !self.rules.is_contender(name));
         let names = children.iter().map(String::as_str);
-        let queue = self.contenders.in_order(names, &czxids);
+        let queue = self.rules.sort(names, &czxids);
         let queue = queue.expect("the order was clear, and nobody was added");
         let path = |name: &str| {
             self.path
                 .join(name)
                 .expect("a server's names are well-formed")
         };
-        let participants = queue.iter().enumerate().filter_map(|(position, own)| {
-            let waits_for = own.waits_for.map(|place| path(queue[place].name));
-            let node = nodes.get(own.name)?;
+        let participants = queue.iter().enumerate().filter_map(|(position, entry)| {
+            let waits_for = entry.waits_for.map(|index| path(queue[index].name));
+            let node = nodes.get(entry.name)?;
             Some(Participant::new(
-                path(own.name),
+                path(entry.name),
                 position,
                 waits_for,
                 node.data.clone(),
@@ -241,34 +242,32 @@ impl Queue {
         Ok(Explanation {
             path: self.path.clone(),
             participants: participants.collect(),
-            strangers: children
+            foreign_children: children
                 .iter()
-                .filter(|name| !self.contenders.includes(name))
+                .filter(|name| !self.rules.is_contender(name))
                 .cloned()
                 .collect(),
         })
     }
 
     /// The nodes of those who take part and are still there.
-    async fn read(
+    async fn read_contenders(
         &self,
         children: &[String],
     ) -> Result<BTreeMap<String, NodeData>, zk_client::Error> {
         let mut nodes = BTreeMap::new();
-        let contenders = children
-            .iter()
-            .filter(|name| self.contenders.includes(name));
+        let contenders = children.iter().filter(|name| self.rules.is_contender(name));
         let contenders: Vec<_> = contenders.collect();
-        for contenders in contenders.chunks(MAX_READS) {
-            let reads = contenders.iter().map(async |name| {
-                let path = self.child(name);
-                match self.asking.get_data(&path).send().await {
+        for batch in contenders.chunks(MAX_CONCURRENT_READS) {
+            let reads = batch.iter().map(async |name| {
+                let path = self.child_path(name);
+                match self.bounded_client.get_data(&path).send().await {
                     Ok(node) => Ok(Some(node)),
                     Err(error) if error.is_no_node() => Ok(None),
                     Err(error) => Err(error),
                 }
             });
-            for (name, node) in contenders.iter().zip(all(reads).await) {
+            for (name, node) in batch.iter().zip(join_all(reads).await) {
                 nodes.extend(node?.map(|node| ((*name).clone(), node)));
             }
         }
@@ -277,21 +276,21 @@ impl Queue {
 
     /// Reads when these children were created; returns those that are not there any more. A name is never given twice, so they
     /// are gone for good.
-    pub(crate) async fn learn(
+    pub(crate) async fn fetch_czxids(
         &self,
         client: &Client,
-        undecided: &Undecided<'_>,
+        missing: &MissingCzxids<'_>,
         czxids: &mut Czxids,
     ) -> Result<BTreeSet<String>, zk_client::Error> {
-        tracing::debug!(path = %self.path, nodes = undecided.0.len(), "numbers that tell no order any more");
+        tracing::debug!(path = %self.path, nodes = missing.0.len(), "numbers that tell no order any more");
         let mut gone = BTreeSet::new();
-        for names in undecided.0.chunks(MAX_READS) {
+        for names in missing.0.chunks(MAX_CONCURRENT_READS) {
             let reads = names
                 .iter()
-                .map(|name| client.exists(self.child(name)).send());
-            for (name, found) in names.iter().zip(all(reads).await) {
+                .map(|name| client.exists(self.child_path(name)).send());
+            for (name, found) in names.iter().zip(join_all(reads).await) {
                 match found? {
-                    Some(stat) => czxids.learn(*name, stat.czxid),
+                    Some(stat) => czxids.insert(*name, stat.czxid),
                     None => drop(gone.insert((*name).to_owned())),
                 }
             }
@@ -299,7 +298,7 @@ impl Queue {
         Ok(gone)
     }
 
-    fn child(&self, name: &str) -> String {
+    fn child_path(&self, name: &str) -> String {
         match self.path.as_str() {
             "/" => format!("/{name}"),
             parent => format!("{parent}/{name}"),
@@ -309,16 +308,16 @@ impl Queue {
 
 /// Nodes of one instance of a recipe whose guards are gone already. They must not make an attempt fail that comes after.
 #[derive(Debug, Default)]
-pub(crate) struct Leaving(Mutex<Vec<watch::Receiver<HoldState>>>);
+pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
 
-impl Leaving {
+impl PendingReleases {
     fn states(&self) -> std::sync::MutexGuard<'_, Vec<watch::Receiver<HoldState>>> {
         // Each change is one call.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes a hold, by the channel of its state, which closes when the node is gone.
-    pub(crate) fn follow(&self, state: watch::Receiver<HoldState>) {
+    pub(crate) fn track(&self, state: watch::Receiver<HoldState>) {
         let mut states = self.states();
         states.retain(|state| state.has_changed().is_ok());
         states.push(state);
@@ -329,40 +328,40 @@ impl Leaving {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn gone(&self, client: &Client) {
-        let leaving: Vec<_> = self
+    pub(crate) async fn wait_deleted(&self, client: &Client) {
+        let released: Vec<_> = self
             .states()
             .iter()
             .filter(|state| *state.borrow() == HoldState::Released)
             .cloned()
             .collect();
-        let gone = async {
-            for mut state in leaving {
+        let deleted = async {
+            for mut state in released {
                 while state.changed().await.is_ok() {}
             }
         };
-        let mut connection = Connection::new(client);
+        let mut connection = ConnectionMonitor::new(client);
         tokio::select! {
             biased;
-            () = gone => {}
+            () = deleted => {}
             // A server that refuses the delete keeps the node until the session ends: not our time.
-            () = connection.connected_for(ANSWERS) => {}
+            () = connection.wait_connected_for(REPLY_TIMEOUT) => {}
         }
     }
 }
 
 /// Runs requests at the same time, sent in their order.
-async fn all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
+async fn join_all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut requests: Vec<_> = requests.map(|request| (Box::pin(request), None)).collect();
     std::future::poll_fn(|cx| {
-        let mut waiting = false;
-        for (request, answer) in requests.iter_mut().filter(|(_, answer)| answer.is_none()) {
+        let mut is_pending = false;
+        for (request, reply) in requests.iter_mut().filter(|(_, reply)| reply.is_none()) {
             match request.as_mut().poll(cx) {
-                Poll::Ready(answered) => *answer = Some(answered),
-                Poll::Pending => waiting = true,
+                Poll::Ready(output) => *reply = Some(output),
+                Poll::Pending => is_pending = true,
             }
         }
-        if waiting {
+        if is_pending {
             Poll::Pending
         } else {
             Poll::Ready(())
@@ -371,6 +370,6 @@ async fn all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
     .await;
     requests
         .into_iter()
-        .filter_map(|(_, answer)| answer)
+        .filter_map(|(_, reply)| reply)
         .collect()
 }

@@ -26,12 +26,12 @@ impl Sequence {
     pub(crate) fn parse(suffix: &str) -> Option<Self> {
         let digits = suffix.strip_prefix('-').unwrap_or(suffix);
         let negative = digits.len() != suffix.len();
-        let width = if negative {
+        let has_valid_width = if negative {
             matches!(digits.len(), 9 | 10)
         } else {
             digits.len() == 10
         };
-        if !width {
+        if !has_valid_width {
             return None;
         }
         let mut number = 0;
@@ -50,7 +50,7 @@ impl Sequence {
     }
 
     /// Whether nodes with such numbers were created in the order of the numbers, each before all others: true below 2^31 - 1.
-    pub(crate) const fn tells_order(self) -> bool {
+    pub(crate) const fn is_ordered(self) -> bool {
         0 <= self.0 && self.0 < i32::MAX
     }
 }
@@ -60,9 +60,9 @@ impl Sequence {
 pub(crate) fn split<'a>(name: &'a str, marker: &str) -> Option<(&'a str, Sequence)> {
     // From the end, by the two widths a number can have: the marker could be found among its digits.
     [10, 11].into_iter().find_map(|width| {
-        let (front, suffix) = name.split_at_checked(name.len().checked_sub(width)?)?;
-        let before = front.strip_suffix(marker)?;
-        Some((before, Sequence::parse(suffix)?))
+        let (head, suffix) = name.split_at_checked(name.len().checked_sub(width)?)?;
+        let prefix = head.strip_suffix(marker)?;
+        Some((prefix, Sequence::parse(suffix)?))
     })
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suffixes_of_a_server_are_read() {
+    fn parses_server_generated_suffixes() {
         for number in [
             0,
             3,
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_foreign() {
+    fn rejects_malformed_suffixes() {
         for text in [
             "",
             "-",
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_marker_counts() {
+    fn split_uses_last_marker() {
         let name = "lock-0000000009-lock-0000000002";
         assert_eq!(
             split(name, "lock-"),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_is_not_sought_among_the_digits() {
+    fn split_does_not_match_marker_inside_sequence() {
         for marker in ["0", "00", "5", "10", "1-", "é"] {
             for number in [5, 0, 1_000_000_000, 2_105_500_105, -5, -1_000_000_000] {
                 let name = format!("_c_id-x{marker}{number:010}");
@@ -144,27 +144,27 @@ mod tests {
     }
 
     #[test]
-    fn the_last_number_and_those_behind_it_tell_no_order() {
-        for (number, tells) in [
+    fn max_and_overflowed_sequences_are_unordered() {
+        for (number, expected) in [
             (0, true),
             (i32::MAX - 1, true),
             (i32::MAX, false),
             (i32::MIN, false),
             (-1, false),
         ] {
-            assert_eq!(Sequence(number).tells_order(), tells, "{number}");
+            assert_eq!(Sequence(number).is_ordered(), expected, "{number}");
         }
     }
 
     proptest! {
         #[test]
-        fn whatever_a_server_writes_is_read_back(number: i32, before in "[a-z_0-9-]{0,45}") {
-            let name = format!("{before}lock-{number:010}");
-            prop_assert_eq!(split(&name, "lock-"), Some((before.as_str(), Sequence(number))));
+        fn split_round_trips_any_sequence(number: i32, prefix in "[a-z_0-9-]{0,45}") {
+            let name = format!("{prefix}lock-{number:010}");
+            prop_assert_eq!(split(&name, "lock-"), Some((prefix.as_str(), Sequence(number))));
         }
 
         #[test]
-        fn any_name_is_read_or_refused(name: String, marker in "[a-z-]{1,5}") {
+        fn split_never_panics(name: String, marker in "[a-z-]{1,5}") {
             let _ = split(&name, &marker);
         }
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::hold_state::{HoldState, Loss};
+use super::hold_state::{HoldState, LossReason};
 
 /// Until when work under something held goes on, once its session is not heard of any more. Each choice also stops at
 /// the moments below it:
@@ -13,7 +13,7 @@ use super::hold_state::{HoldState, Loss};
 /// | | when | who else may hold |
 /// |---|---|---|
 /// | `Suspended` | the connection is lost or silent, or leads to a server that is cut off | nobody yet |
-/// | `Unsafe` | the [safety deadline](zk_client::Client::safe_for) passes | somebody, from now on |
+/// | `MayHaveExpired` | the [safety deadline](zk_client::Client::safe_for) passes | somebody, from now on |
 /// | `Lost` | the session is known to be over; by the client's own clock, 4/3 of the timeout after the last word | somebody |
 ///
 /// A doubt that ends before the chosen moment interrupts nothing.
@@ -24,7 +24,7 @@ pub enum StopWhen {
     Suspended,
     /// At the last moment that is safe: before a server may have let somebody else in.
     #[default]
-    Unsafe,
+    MayHaveExpired,
     /// Not before the loss is certain. Until then another one may be at work at the same time, for a third of the session
     /// timeout or more: only for work that this does not harm, or that is fenced by its token.
     Lost,
@@ -32,27 +32,27 @@ pub enum StopWhen {
 
 /// Why work was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum StopReason {
     Suspended,
-    Unsafe,
-    Lost(Loss),
+    MayHaveExpired,
+    Lost(LossReason),
 }
 
 impl StopWhen {
     /// For how long work may go on if nothing more is heard; `None`: until the state says otherwise. `doubt_in` and
     /// `safe_for` are the session's.
-    pub(crate) fn outlook(
+    pub(crate) fn time_until_stop(
         self,
         state: HoldState,
         doubt_in: Duration,
         safe_for: Duration,
-    ) -> Result<Option<Duration>, Stop> {
+    ) -> Result<Option<Duration>, StopReason> {
         match (state, self) {
-            (HoldState::Lost(loss), _) => Err(Stop::Lost(loss)),
+            (HoldState::Lost(loss), _) => Err(StopReason::Lost(loss)),
             (_, Self::Lost) => Ok(None),
-            _ if safe_for.is_zero() => Err(Stop::Unsafe),
-            (_, Self::Unsafe) => Ok(Some(safe_for)),
-            (HoldState::Suspended, Self::Suspended) => Err(Stop::Suspended),
+            _ if safe_for.is_zero() => Err(StopReason::MayHaveExpired),
+            (_, Self::MayHaveExpired) => Ok(Some(safe_for)),
+            (HoldState::Suspended, Self::Suspended) => Err(StopReason::Suspended),
             (_, Self::Suspended) => Ok(Some(doubt_in)),
         }
     }
@@ -62,45 +62,60 @@ impl StopWhen {
 mod tests {
     use super::*;
 
-    const ALL: [StopWhen; 3] = [StopWhen::Suspended, StopWhen::Unsafe, StopWhen::Lost];
+    const ALL: [StopWhen; 3] = [
+        StopWhen::Suspended,
+        StopWhen::MayHaveExpired,
+        StopWhen::Lost,
+    ];
     const SOON: Duration = Duration::from_secs(2);
     const LATER: Duration = Duration::from_secs(5);
 
     /// What each of [`ALL`] says.
-    fn outlooks(
+    fn times_until_stop(
         state: HoldState,
         doubt_in: Duration,
         safe_for: Duration,
-    ) -> [Result<Option<Duration>, Stop>; 3] {
-        ALL.map(|when| when.outlook(state, doubt_in, safe_for))
+    ) -> [Result<Option<Duration>, StopReason>; 3] {
+        ALL.map(|when| when.time_until_stop(state, doubt_in, safe_for))
     }
 
     #[test]
-    fn each_moment_stops_those_who_chose_it_and_the_earlier_ones() {
-        let (held, doubt) = (HoldState::Held, HoldState::Suspended);
-        let loss = Loss::SessionEnded;
+    fn each_policy_stops_at_its_threshold_and_all_later_ones() {
+        let (held, suspended) = (HoldState::Held, HoldState::Suspended);
+        let loss = LossReason::SessionEnded;
         assert_eq!(
-            outlooks(held, SOON, LATER),
+            times_until_stop(held, SOON, LATER),
             [Ok(Some(SOON)), Ok(Some(LATER)), Ok(None)]
         );
         assert_eq!(
-            outlooks(doubt, Duration::ZERO, LATER),
-            [Err(Stop::Suspended), Ok(Some(LATER)), Ok(None)]
+            times_until_stop(suspended, Duration::ZERO, LATER),
+            [Err(StopReason::Suspended), Ok(Some(LATER)), Ok(None)]
         );
         assert_eq!(
-            outlooks(doubt, Duration::ZERO, Duration::ZERO),
-            [Err(Stop::Unsafe), Err(Stop::Unsafe), Ok(None)]
+            times_until_stop(suspended, Duration::ZERO, Duration::ZERO),
+            [
+                Err(StopReason::MayHaveExpired),
+                Err(StopReason::MayHaveExpired),
+                Ok(None)
+            ]
         );
-        for left in [Duration::ZERO, SOON] {
-            let lost = outlooks(HoldState::Lost(loss), left, left);
-            assert_eq!(lost, [Err(Stop::Lost(loss)); 3]);
+        for remaining in [Duration::ZERO, SOON] {
+            let lost = times_until_stop(HoldState::Lost(loss), remaining, remaining);
+            assert_eq!(lost, [Err(StopReason::Lost(loss)); 3]);
         }
     }
 
     /// After a pause of the process the state is what it was, and the clock is not.
     #[test]
-    fn the_clock_stops_what_nobody_has_doubted_yet() {
-        let unnoticed = outlooks(HoldState::Held, Duration::ZERO, Duration::ZERO);
-        assert_eq!(unnoticed, [Err(Stop::Unsafe), Err(Stop::Unsafe), Ok(None)]);
+    fn safety_deadline_stops_work_while_state_is_still_held() {
+        let unnoticed = times_until_stop(HoldState::Held, Duration::ZERO, Duration::ZERO);
+        assert_eq!(
+            unnoticed,
+            [
+                Err(StopReason::MayHaveExpired),
+                Err(StopReason::MayHaveExpired),
+                Ok(None)
+            ]
+        );
     }
 }

@@ -1,31 +1,31 @@
 //! Somebody who wants to lead: queues, leads, and can be asked about it meanwhile.
 //!
-//! It uses the queue of [`kit`](crate::kit); what follows from what it learns is decided in [`standing`](super::standing). When to
+//! It uses the queue of [`kit`](crate::kit); what follows from what it learns is decided in [`state`](super::state). When to
 //! stop leading is not decided here, but by the latch or the selector.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::standing::{LeaderState, News, Standing, Term, Told};
-use super::succession::appoint;
+use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
+use super::succession::set_successor;
 use crate::error::{Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
-use crate::kit::campaign::Campaign;
+use crate::kit::acquisition::Acquisition;
+use crate::kit::attempt_error::AttemptError;
 use crate::kit::contender::Contender;
 use crate::kit::hold_state::HoldState;
-use crate::kit::patience::Patience;
 use crate::kit::queue::Queue;
-use crate::kit::series::{Series, stream};
-use crate::kit::setback::Setback;
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::wait_timeout::WaitTimeout;
 use crate::participant::Participant;
 
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub(super) queue: Arc<Queue>,
-    pub(super) standing: watch::Sender<Standing<Guard>>,
+    pub(super) state: watch::Sender<CandidateState<Guard>>,
     /// Taken by who hands the leadership over: of two at the same time one finds that it does not lead any more.
-    handing_over: tokio::sync::Mutex<()>,
+    handover_lock: tokio::sync::Mutex<()>,
 }
 
 impl Term for Guard {
@@ -49,89 +49,89 @@ impl Term for GuardWatcher {
 }
 
 impl Candidate {
-    pub(super) fn new(queue: Queue, standing: Standing<Guard>) -> Self {
+    pub(super) fn new(queue: Queue, state: CandidateState<Guard>) -> Self {
         Self {
             queue: Arc::new(queue),
-            standing: watch::Sender::new(standing),
-            handing_over: tokio::sync::Mutex::default(),
+            state: watch::Sender::new(state),
+            handover_lock: tokio::sync::Mutex::default(),
         }
     }
 
     /// Takes in what was learned; returns the leadership that is to be given up.
-    pub(super) fn learn(&self, news: News<Guard>) -> Option<Guard> {
-        let mut given_up = None;
-        self.standing
-            .send_modify(|standing| given_up = standing.learn(news));
-        given_up
+    pub(super) fn apply(&self, event: CandidateEvent<Guard>) -> Option<Guard> {
+        let mut released = None;
+        self.state
+            .send_modify(|state| released = state.apply(event));
+        released
     }
 
-    /// Waits for the next term, through lost sessions; `None` if others were to be waited for longer than `patience` allows. The guard is
+    /// Waits for the next term, through lost sessions; `None` if others were to be waited for longer than `timeout` allows. The guard is
     /// in the standing.
     ///
     /// # Cancellation
     ///
     /// Safe: the place in the queue is the campaign's.
-    pub(super) async fn lead(
+    pub(super) async fn wait_for_term(
         &self,
-        campaign: &mut Campaign,
-        patience: &Patience,
-    ) -> Result<Option<GuardWatcher>, Setback> {
+        acquisition: &mut Acquisition,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<GuardWatcher>, AttemptError> {
         loop {
-            match self.next_turn(campaign, patience).await {
+            match self.acquire_once(acquisition, timeout).await {
                 Ok(Some(guard)) => {
                     let term = guard.watcher();
-                    drop(self.learn(News::Won(guard)));
+                    drop(self.apply(CandidateEvent::Elected(guard)));
                     return Ok(Some(term));
                 }
                 Ok(None) => return Ok(None),
-                Err(setback) => campaign.after(setback).await?,
+                Err(error) => acquisition.recover(error).await?,
             }
         }
     }
 
-    async fn next_turn(
+    async fn acquire_once(
         &self,
-        campaign: &mut Campaign,
-        patience: &Patience,
-    ) -> Result<Option<Guard>, Setback> {
-        drop(self.learn(News::Entering));
-        campaign.enter().await?;
-        let behind = |contender: &&Contender| contender.position() > 0;
-        if let Some(contender) = campaign.contender().filter(behind) {
-            drop(self.learn(News::Queued(contender.path().as_str().to_owned())));
+        acquisition: &mut Acquisition,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Guard>, AttemptError> {
+        drop(self.apply(CandidateEvent::Enqueuing));
+        acquisition.enqueue().await?;
+        let is_waiting = |contender: &&Contender| contender.position() > 0;
+        if let Some(contender) = acquisition.contender().filter(is_waiting) {
+            drop(self.apply(CandidateEvent::Queued(contender.path().as_str().to_owned())));
         }
-        let turn = campaign.turn_here(patience).await?;
-        Ok(turn.map(|hold| Guard::of(self.queue.path(), vec![hold])))
+        let acquired = acquisition.acquire_once(timeout).await?;
+        Ok(acquired.map(|hold| Guard::from_holds(self.queue.path(), vec![hold])))
     }
 
     pub(super) fn state(&self) -> LeaderState {
-        self.standing.borrow().state()
+        self.state.borrow().state()
     }
 
     pub(super) fn state_changes(&self) -> LeaderStateChanges {
-        let source = (self.standing.subscribe(), Told::nothing());
+        let source = (self.state.subscribe(), ReportedState::new());
         LeaderStateChanges {
-            items: Series::new(source, |source| Box::pin(next_state(source))),
+            items: Unfold::new(source, |source| Box::pin(next_state(source))),
         }
     }
 
     pub(super) async fn leader(&self) -> Result<Option<Participant>, Error> {
         let participants = self.queue.explain().await?.participants;
-        Ok(participants.into_iter().find(Participant::holds))
+        Ok(participants.into_iter().find(Participant::is_holder))
     }
 
     pub(super) async fn hand_over(&self, id: &str) -> Result<Participant, Error> {
-        let _one_at_a_time = self.handing_over.lock().await;
-        let leads = |standing: &Standing<Guard>| match standing {
-            Standing::Leading(guard) if !guard.state().is_final() => Some(guard.watcher()),
+        let _handover_guard = self.handover_lock.lock().await;
+        let current_term = |state: &CandidateState<Guard>| match state {
+            CandidateState::Leading(guard) if !guard.state().is_final() => Some(guard.watcher()),
             _ => None,
         };
-        let term = leads(&self.standing.borrow());
-        let not_leading = || Error::new(self.queue.path().as_str(), ErrorKind::NotLeading);
-        let term = term.ok_or_else(not_leading)?;
-        let successor = appoint(&self.queue, Some(term.path()), id).await?;
+        let term = current_term(&self.state.borrow());
+        let not_leader = || Error::new(self.queue.path().as_str(), ErrorKind::NotLeader);
+        let term = term.ok_or_else(not_leader)?;
+        let successor = set_successor(&self.queue, Some(term.path()), id).await?;
         // Whoever owns the term gives it up when it is lost. If it has ended by itself, the successor is the next one all the same.
-        if let Standing::Leading(guard) = &*self.standing.borrow()
+        if let CandidateState::Leading(guard) = &*self.state.borrow()
             && guard.fencing_token() == term.fencing_token()
         {
             guard.hand_over();
@@ -140,14 +140,14 @@ impl Candidate {
     }
 
     pub(super) async fn position(&self) -> Result<Option<usize>, Error> {
-        let own = match &*self.standing.borrow() {
-            Standing::Queued(path) => path.clone(),
-            Standing::Leading(guard) => guard.path().as_str().to_owned(),
-            Standing::Entering | Standing::Closed(_) => return Ok(None),
+        let own_path = match &*self.state.borrow() {
+            CandidateState::Queued(path) => path.clone(),
+            CandidateState::Leading(guard) => guard.path().as_str().to_owned(),
+            CandidateState::Enqueuing | CandidateState::Closed(_) => return Ok(None),
         };
         let participants = self.queue.explain().await?.participants;
         let mut participants = participants.iter();
-        Ok(participants.position(|other| other.path.as_str() == own))
+        Ok(participants.position(|other| other.path.as_str() == own_path))
     }
 }
 
@@ -159,7 +159,7 @@ impl Candidate {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {
-    items: Series<Source, LeaderState>,
+    items: Unfold<Source, LeaderState>,
 }
 
 stream! {
@@ -167,27 +167,30 @@ stream! {
     LeaderStateChanges, LeaderState
 }
 
-type Source = (watch::Receiver<Standing<Guard>>, Told<GuardWatcher>);
+type Source = (
+    watch::Receiver<CandidateState<Guard>>,
+    ReportedState<GuardWatcher>,
+);
 
-async fn next_state((mut standing, mut told): Source) -> Option<(LeaderState, Source)> {
-    let mut over = false;
+async fn next_state((mut state_rx, mut reported): Source) -> Option<(LeaderState, Source)> {
+    let mut sender_dropped = false;
     loop {
-        let next = told.next(&standing.borrow_and_update(), Guard::watcher);
+        let next = reported.next(&state_rx.borrow_and_update(), Guard::watcher);
         if let Some(state) = next {
-            return Some((state, (standing, told)));
+            return Some((state, (state_rx, reported)));
         }
-        if over {
+        if sender_dropped {
             return None;
         }
         let term = async {
-            match told.term() {
+            match reported.term() {
                 Some((term, state)) => term.changed(state).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            changed = standing.changed() => over = changed.is_err(),
+            changed = state_rx.changed() => sender_dropped = changed.is_err(),
             _ = term => {}
         }
     }
@@ -267,7 +270,7 @@ macro_rules! candidate {
             /// Hands the leadership over to the first who waits and has this id. Returns that participant when it is the next in the queue and
             /// the present term is over.
             ///
-            /// The term is [lost](crate::Loss::HandedOver), which drops the work in [`run`](crate::Guard::run). The other one leads when the
+            /// The term is [lost](crate::LossReason::HandedOver), which drops the work in [`run`](crate::Guard::run). The other one leads when the
             /// work and all guards of the term are dropped, not before. Should this process die meanwhile, it leads then; should it die
             /// itself, whoever is behind it does. Those who waited ahead of it queue again at the end of the queue, so that each later term
             /// has a greater token. So does this one.
@@ -279,8 +282,8 @@ macro_rules! candidate {
             ///
             /// This one leads on, and the queue is as it was:
             ///
-            /// * [`NotLeading`](crate::ErrorKind::NotLeading): it does not lead; also the later of two requests at the same time.
-            /// * [`NoParticipant`](crate::ErrorKind::NoParticipant): nobody who waits has this id, or not any more.
+            /// * [`NotLeader`](crate::ErrorKind::NotLeader): it does not lead; also the later of two requests at the same time.
+            /// * [`ParticipantNotFound`](crate::ErrorKind::ParticipantNotFound): nobody who waits has this id, or not any more.
             /// * [`NotMovable`](crate::ErrorKind::NotMovable): a Java program waits ahead of it, or a mutex or an older version of this crate.
             ///
             /// This one leads on, and the other one may be the next in the queue:

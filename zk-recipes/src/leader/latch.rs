@@ -9,17 +9,17 @@ use tokio::task::JoinHandle;
 use zk_client::{Client, IntoPath};
 
 use super::candidate::{Candidate, candidate};
-use super::standing::{News, Standing};
+use super::state::{CandidateEvent, CandidateState};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::campaign::Campaign;
-use crate::kit::connection::Connection;
-use crate::kit::hold_state::{HoldState, Loss};
+use crate::kit::acquisition::Acquisition;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::hold_state::{HoldState, LossReason};
 use crate::kit::names::LATCH_NAME;
-use crate::kit::order::{Contenders, Role};
-use crate::kit::patience::Patience;
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::setback::Setback;
+use crate::kit::wait_timeout::WaitTimeout;
 
 /// Takes part in the election of a leader, from its start until it is closed or dropped. One of all who take part leads, first come
 /// first served. Same nodes as Curator's `LeaderLatch`, so Java and Rust programs can elect one leader among them.
@@ -72,7 +72,7 @@ use crate::kit::setback::Setback;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # use zk_recipes::{ErrorKind, LeaderLatch, Loss};
+/// # use zk_recipes::{ErrorKind, LeaderLatch, LossReason};
 /// # let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
 /// # let latch = start("web-1")?;
 /// # latch.leadership().await?;
@@ -85,7 +85,7 @@ use crate::kit::setback::Setback;
 /// // web-3 is to lead, though web-2 has waited for longer.
 /// let (stopped, next) = tokio::join!(work, latch.hand_over("web-3"));
 /// assert_eq!(next?.id(), "web-3");
-/// assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Lost(Loss::HandedOver)));
+/// assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Lost(LossReason::HandedOver)));
 ///
 /// drop(term); // now it leads
 /// # web_3.leadership().await?;
@@ -93,12 +93,12 @@ use crate::kit::setback::Setback;
 /// ```
 ///
 /// See [`hand_over`](Self::hand_over). Who takes no part can choose the next leader with
-/// [`LeaderObserver::appoint_next`](crate::LeaderObserver::appoint_next).
+/// [`LeaderObserver::set_successor`](crate::LeaderObserver::set_successor).
 ///
 /// # Other recipes on the same path
 ///
 /// Do not share a path between latches and other recipes: their nodes do not wait for each other. The latch that finds the node
-/// of a lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore before its own fails with [`OtherRecipe`](ErrorKind::OtherRecipe).
+/// of a lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore before its own fails with [`RecipeConflict`](ErrorKind::RecipeConflict).
 #[derive(Debug)]
 #[doc(alias = "LeaderElection")]
 #[must_use = "a latch that is dropped leaves the election"]
@@ -106,7 +106,7 @@ pub struct LeaderLatch {
     candidate: Arc<Candidate>,
     id: String,
     /// Returns its place in the queue when the candidate is closed. `None` once somebody waits for that.
-    task: Option<JoinHandle<Campaign>>,
+    task: Option<JoinHandle<Acquisition>>,
 }
 
 candidate!(LeaderLatch, "this latch");
@@ -137,17 +137,17 @@ impl LeaderLatchBuilder {
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime. The one that it is started on must outlive it: [`Unattended`](Loss::Unattended).
+    /// Outside of a tokio runtime. The one that it is started on must outlive it: [`RuntimeShutdown`](LossReason::RuntimeShutdown).
     pub fn start(self) -> Result<LeaderLatch, Error> {
         let options = QueueOptions {
             data: Some(self.id.clone().into()),
-            fails_with_session: false,
+            fail_on_session_loss: false,
             movable: true,
         };
-        let latches = Contenders::of(Role::exclusive(LATCH_NAME)).alone();
-        let queue = Queue::new(&self.client, &self.path, latches, options)?;
-        let candidate = Arc::new(Candidate::new(queue, Standing::Entering));
-        let task = tokio::spawn(Attendant(Arc::clone(&candidate)).run());
+        let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
+        let queue = Queue::new(&self.client, &self.path, rules, options)?;
+        let candidate = Arc::new(Candidate::new(queue, CandidateState::Enqueuing));
+        let task = tokio::spawn(LatchTask(Arc::clone(&candidate)).run());
         Ok(LeaderLatch {
             candidate,
             id: self.id,
@@ -191,7 +191,7 @@ impl LeaderLatch {
     /// # Errors
     ///
     /// When the latch cannot go on: [`Closed`](ErrorKind::Closed), if the client is closed; [`Request`](ErrorKind::Request) if the server
-    /// refuses a request (no permission, the path is an ephemeral node, a quota); [`OtherRecipe`](ErrorKind::OtherRecipe);
+    /// refuses a request (no permission, the path is an ephemeral node, a quota); [`RecipeConflict`](ErrorKind::RecipeConflict);
     /// [`Lost`](ErrorKind::Lost) if the runtime is gone that the latch was started on. Start another one.
     ///
     /// # Cancellation
@@ -200,13 +200,13 @@ impl LeaderLatch {
     #[doc(alias = "await")]
     pub async fn leadership(&self) -> Result<Guard, Error> {
         loop {
-            if let Some(guard) = self.leadership_within(&Patience::default()).await? {
+            if let Some(guard) = self.wait_for_leadership(&WaitTimeout::default()).await? {
                 return Ok(guard);
             }
         }
     }
 
-    /// As [`leadership`](Self::leadership), but waits for `limit` at most; `None` when the time is up. The latch keeps its place in the
+    /// As [`leadership`](Self::leadership), but waits for `timeout` at most; `None` when the time is up. The latch keeps its place in the
     /// queue.
     ///
     /// Only waiting counts: for others who came first, and for a connection. The requests that it takes do not, unless a server does not
@@ -219,52 +219,54 @@ impl LeaderLatch {
     /// # Cancellation
     ///
     /// As [`leadership`](Self::leadership).
-    pub async fn leadership_timeout(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-        let patience = Patience::of(limit);
-        let connection = Connection::new(&self.candidate.queue.client);
-        let led = patience.limit(connection, self.leadership_within(&patience));
-        led.await.unwrap_or(Ok(None))
+    pub async fn leadership_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+        let wait_timeout = WaitTimeout::new(timeout);
+        let connection = ConnectionMonitor::new(&self.candidate.queue.client);
+        let bounded = wait_timeout.run(connection, self.wait_for_leadership(&wait_timeout));
+        bounded.await.unwrap_or(Ok(None))
     }
 
-    async fn leadership_within(&self, patience: &Patience) -> Result<Option<Guard>, Error> {
-        let mut standing = self.candidate.standing.subscribe();
+    async fn wait_for_leadership(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
+        let mut state = self.candidate.state.subscribe();
         loop {
-            let (term, others_lead) = match &*standing.borrow_and_update() {
-                Standing::Closed(why) => return Err(self.reason(why.as_ref())),
-                Standing::Leading(guard) if guard.is_held() => return Ok(Some(guard.reenter())),
-                Standing::Leading(guard) => (Some(guard.watcher()), false),
-                Standing::Queued(_) => (None, true),
-                Standing::Entering => (None, false),
+            let (term, is_queued) = match &*state.borrow_and_update() {
+                CandidateState::Closed(error) => return Err(self.closed_error(error.as_ref())),
+                CandidateState::Leading(guard) if guard.is_held() => {
+                    return Ok(Some(guard.reenter()));
+                }
+                CandidateState::Leading(guard) => (Some(guard.watcher()), false),
+                CandidateState::Queued(_) => (None, true),
+                CandidateState::Enqueuing => (None, false),
             };
             let held_again = async {
-                let settled = match term {
+                let resolved = match term {
                     Some(term) => term.changed(HoldState::Suspended).await,
                     None => std::future::pending().await,
                 };
                 // The task notices the end of a term, and then the standing changes.
-                if settled.is_final() {
+                if resolved.is_final() {
                     std::future::pending().await
                 }
             };
-            let no_time = async {
-                if others_lead {
-                    patience.over().await;
+            let timed_out = async {
+                if is_queued {
+                    timeout.expired().await;
                 } else {
                     std::future::pending().await
                 }
             };
             tokio::select! {
                 biased;
-                _ = standing.changed() => {}
+                _ = state.changed() => {}
                 () = held_again => {}
-                () = no_time => return Ok(None),
+                () = timed_out => return Ok(None),
             }
         }
     }
 
-    fn reason(&self, why: Option<&Error>) -> Error {
+    fn closed_error(&self, error: Option<&Error>) -> Error {
         let closed = || Error::new(self.path().as_str(), ErrorKind::Closed);
-        why.cloned().unwrap_or_else(closed)
+        error.cloned().unwrap_or_else(closed)
     }
 
     /// Leaves the election, and waits until the latch's node is gone. If there are guards of the present term left, the last of them
@@ -279,13 +281,13 @@ impl LeaderLatch {
     ///
     /// Safe: the background worker goes on.
     pub async fn close(mut self) -> Result<(), Error> {
-        let led = self.candidate.learn(News::Closed(None));
-        if let Some(term) = led {
+        let term_guard = self.candidate.apply(CandidateEvent::Closed(None));
+        if let Some(term) = term_guard {
             return term.release().await;
         }
-        let left = match self.task.take() {
+        let result = match self.task.take() {
             Some(task) => match task.await {
-                Ok(campaign) => campaign.leave().await,
+                Ok(acquisition) => acquisition.leave().await,
                 // A runtime that is gone has left the queue already.
                 Err(_) => Ok(()),
             },
@@ -293,50 +295,50 @@ impl LeaderLatch {
         };
         // A turn that came at the same time was given up in the background.
         let queue = &self.candidate.queue;
-        queue.leaving.gone(&queue.client).await;
-        match left {
+        queue.pending_releases.wait_deleted(&queue.client).await;
+        match result {
             // Nothing was held, and the node goes with its session.
-            Ok(()) | Err(Setback::Closed) => Ok(()),
-            Err(setback) => Err(Error::setback(self.path(), setback)),
+            Ok(()) | Err(AttemptError::Closed) => Ok(()),
+            Err(failure) => Err(Error::from_attempt(self.path(), failure)),
         }
     }
 }
 
 impl Drop for LeaderLatch {
     fn drop(&mut self) {
-        drop(self.candidate.learn(News::Closed(None)));
+        drop(self.candidate.apply(CandidateEvent::Closed(None)));
     }
 }
 
 /// The task of a latch. Dropped by the end of its runtime, it closes the candidate.
-struct Attendant(Arc<Candidate>);
+struct LatchTask(Arc<Candidate>);
 
-impl Attendant {
+impl LatchTask {
     /// Queues and leads until the candidate is closed. Returns its place in the queue, for somebody to wait until that is gone.
-    async fn run(self) -> Campaign {
-        let mut campaign = Campaign::new(&self.0.queue);
-        let mut standing = self.0.standing.subscribe();
+    async fn run(self) -> Acquisition {
+        let mut acquisition = Acquisition::new(&self.0.queue);
+        let mut state = self.0.state.subscribe();
         let closed = async {
             // Not an error: the sender lives in this task.
-            let closed = |standing: &Standing<Guard>| matches!(standing, Standing::Closed(_));
-            let _ = standing.wait_for(closed).await;
+            let closed = |state: &CandidateState<Guard>| matches!(state, CandidateState::Closed(_));
+            let _ = state.wait_for(closed).await;
         };
         tokio::select! {
             biased;
             () = closed => {}
-            setback = self.lead(&mut campaign) => {
-                let why = Error::setback(self.0.queue.path(), setback);
-                tracing::warn!(path = %self.0.queue.path, %why, "a leader latch cannot go on");
-                drop(self.0.learn(News::Closed(Some(why))));
+            failure = self.lead(&mut acquisition) => {
+                let error = Error::from_attempt(self.0.queue.path(), failure);
+                tracing::warn!(path = %self.0.queue.path, %error, "a leader latch cannot go on");
+                drop(self.0.apply(CandidateEvent::Closed(Some(error))));
             }
         }
-        campaign
+        acquisition
     }
 
-    async fn lead(&self, campaign: &mut Campaign) -> Setback {
-        let endless = Patience::default();
+    async fn lead(&self, acquisition: &mut Acquisition) -> AttemptError {
+        let no_timeout = WaitTimeout::default();
         loop {
-            match self.0.lead(campaign, &endless).await {
+            match self.0.wait_for_term(acquisition, &no_timeout).await {
                 Ok(None) => {}
                 Ok(Some(term)) => {
                     let (token, end) = (term.fencing_token(), term.ended().await);
@@ -346,15 +348,15 @@ impl Attendant {
                         std::future::pending::<()>().await;
                     }
                 }
-                Err(setback) => return setback,
+                Err(failure) => return failure,
             }
         }
     }
 }
 
-impl Drop for Attendant {
+impl Drop for LatchTask {
     fn drop(&mut self) {
-        let why = Error::lost(self.0.queue.path(), Loss::Unattended);
-        drop(self.0.learn(News::Closed(Some(why))));
+        let error = Error::lost(self.0.queue.path(), LossReason::RuntimeShutdown);
+        drop(self.0.apply(CandidateEvent::Closed(Some(error))));
     }
 }

@@ -2,17 +2,17 @@
 //! A [`LeaderObserver`] takes no part.
 //!
 //! The first two stand on a [`candidate`], which queues and says what came of it. What a candidate does after each thing that it learns, and
-//! what its followers are told, is decided in [`standing`], without a client. Who leads next can be chosen: see [`succession`].
+//! what its followers are told, is decided in [`state`], without a client. Who leads next can be chosen: see [`succession`].
 
 mod candidate;
 mod latch;
 mod observer;
 mod selector;
-mod standing;
+mod state;
 mod succession;
 
 pub use candidate::LeaderStateChanges;
 pub use latch::{LeaderLatch, LeaderLatchBuilder};
 pub use observer::{LeaderChanges, LeaderObserver};
 pub use selector::{LeaderSelector, LeaderSelectorBuilder};
-pub use standing::LeaderState;
+pub use state::LeaderState;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use zk_client::{Client, EventKind, IntoPath, OneshotWatch};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::succession::appoint;
+use super::succession::set_successor;
 use crate::error::Error;
-use crate::kit::connection::{Connection, ConnectionState};
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::names::{LATCH_NAME, LOCK_NAME};
-use crate::kit::order::{Contenders, Role};
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::series::{Series, stream};
-use crate::kit::setback::Setback;
-use crate::kit::until;
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::wait_until;
 use crate::participant::Participant;
 
 /// Tells who leads, without taking part: of [latches](crate::LeaderLatch) as of [selectors](crate::LeaderSelector), also of Java Curator.
@@ -47,8 +47,9 @@ impl LeaderObserver {
     ///
     /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let all = Contenders::of(Role::exclusive(LATCH_NAME)).and(Role::exclusive(LOCK_NAME));
-        let queue = Queue::new(client, &path.into_path(), all, QueueOptions::default())?;
+        let rules =
+            QueueRules::new(Role::exclusive(LATCH_NAME)).with_role(Role::exclusive(LOCK_NAME));
+        let queue = Queue::new(client, &path.into_path(), rules, QueueOptions::default())?;
         Ok(Self {
             queue: Arc::new(queue),
         })
@@ -72,7 +73,7 @@ impl LeaderObserver {
     #[doc(alias = "getLeader")]
     pub async fn leader(&self) -> Result<Option<Participant>, Error> {
         let participants = self.queue.explain().await?.participants;
-        Ok(participants.into_iter().find(Participant::holds))
+        Ok(participants.into_iter().find(Participant::is_holder))
     }
 
     /// Sees to it that the first who waits and has this id leads next. Returns that participant when it is next in the queue. The present
@@ -91,7 +92,7 @@ impl LeaderObserver {
     /// let waiting = [start("web-2")?, start("web-3")?];
     /// # while leader.participants().await?.len() < 3 { tokio::task::yield_now().await; }
     ///
-    /// LeaderObserver::new(&client, "/app/leader")?.appoint_next("web-3").await?;
+    /// LeaderObserver::new(&client, "/app/leader")?.set_successor("web-3").await?;
     /// leader.close().await?;
     /// waiting[1].leadership().await?;
     /// # Ok(()) }
@@ -107,8 +108,8 @@ impl LeaderObserver {
     /// # Cancellation
     ///
     /// *Unknown outcome*: the other one may be the next in the queue.
-    pub async fn appoint_next(&self, id: &str) -> Result<Participant, Error> {
-        appoint(&self.queue, None, id).await
+    pub async fn set_successor(&self, id: &str) -> Result<Participant, Error> {
+        set_successor(&self.queue, None, id).await
     }
 
     /// Follows who leads, through lost connections and sessions: a stream that yields the present leader first (`None` if there is none),
@@ -116,11 +117,11 @@ impl LeaderObserver {
     pub fn changes(&self) -> LeaderChanges {
         let source = Source {
             queue: Arc::clone(&self.queue),
-            last: Last::Nothing,
-            changed: None,
+            last: LastYielded::Initial,
+            watch: None,
         };
         LeaderChanges {
-            items: Series::new(source, |source| Box::pin(next_leader(source))),
+            items: Unfold::new(source, |source| Box::pin(next_leader(source))),
         }
     }
 }
@@ -129,7 +130,7 @@ impl LeaderObserver {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderChanges {
-    items: Series<Source, Result<Option<Participant>, Error>>,
+    items: Unfold<Source, Result<Option<Participant>, Error>>,
 }
 
 stream! {
@@ -139,67 +140,68 @@ stream! {
 
 struct Source {
     queue: Arc<Queue>,
-    last: Last,
+    last: LastYielded,
     /// Tells of a change of the leader's node.
-    changed: Option<OneshotWatch>,
+    watch: Option<OneshotWatch>,
 }
 
 /// What was yielded last.
 #[derive(PartialEq)]
-enum Last {
-    Nothing,
-    Nobody,
+enum LastYielded {
+    Initial,
+    NoLeader,
     /// This node, with this version of its data.
     Leader(ZPathBuf, i32),
     Error,
 }
 
 async fn next_leader(mut source: Source) -> Option<(Result<Option<Participant>, Error>, Source)> {
-    if source.last == Last::Error {
+    if source.last == LastYielded::Error {
         return None;
     }
     let next = source.next().await;
-    let next = next.map_err(|setback| Error::setback(source.queue.path(), setback));
+    let next = next.map_err(|error| Error::from_attempt(source.queue.path(), error));
     source.last = match &next {
-        Ok(None) => Last::Nobody,
-        Ok(Some((leader, version))) => Last::Leader(leader.path.clone(), *version),
-        Err(_) => Last::Error,
+        Ok(None) => LastYielded::NoLeader,
+        Ok(Some((leader, version))) => LastYielded::Leader(leader.path.clone(), *version),
+        Err(_) => LastYielded::Error,
     };
     Some((next.map(|leader| leader.map(|(leader, _)| leader)), source))
 }
 
 impl Source {
     /// The leader and the version of its data, as soon as they are others than those that were yielded last.
-    async fn next(&mut self) -> Result<Option<(Participant, i32)>, Setback> {
+    async fn next(&mut self) -> Result<Option<(Participant, i32)>, AttemptError> {
         let queue = Arc::clone(&self.queue);
         let client = &queue.client;
         loop {
-            if let Some(changed) = &mut self.changed {
-                let event = changed.await;
-                self.changed = None;
-                if event.kind == EventKind::End
-                    && Connection::new(client).usable().await == ConnectionState::Closed
+            if let Some(watch) = &mut self.watch {
+                let event = watch.await;
+                self.watch = None;
+                if event.kind == EventKind::Closed
+                    && ConnectionMonitor::new(client).wait_connected().await
+                        == ConnectionState::Closed
                 {
-                    return Err(Setback::Closed);
+                    return Err(AttemptError::Closed);
                 }
             }
             let Some(path) = queue.first().await? else {
-                if self.last != Last::Nobody {
+                if self.last != LastYielded::NoLeader {
                     return Ok(None);
                 }
-                let somebody = |names: &[String]| (queue.count(names) > 0).then_some(());
-                until::children(client, queue.path(), somebody).await?;
+                let has_contender = |names: &[String]| (queue.count(names) > 0).then_some(());
+                wait_until::children(client, queue.path(), has_contender).await?;
                 continue;
             };
-            let (node, changed) = match client.get_data(&path).watch().send().await {
+            let (node, watch) = match client.get_data(&path).watch().send().await {
                 Ok(read) => read,
                 // Gone since the list was read.
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(error.into()),
             };
-            self.changed = Some(changed);
+            self.watch = Some(watch);
             let version = node.stat.version;
-            if self.last != Last::Leader(path.clone(), version) {
+            if self.last != LastYielded::Leader(path.clone(), version) {
                 let leader = Participant::new(path, 0, None, node.data, &node.stat);
                 return Ok(Some((leader, version)));
             }

@@ -9,16 +9,16 @@ use tokio::sync::watch;
 use zk_client::{Client, IntoPath};
 
 use super::candidate::{Candidate, candidate};
-use super::standing::{News, Standing};
+use super::state::{CandidateEvent, CandidateState};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
-use crate::kit::campaign::Campaign;
-use crate::kit::connection::Connection;
+use crate::kit::acquisition::Acquisition;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::connection::ConnectionMonitor;
 use crate::kit::names::LOCK_NAME;
-use crate::kit::order::{Contenders, Role};
-use crate::kit::patience::Patience;
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::setback::Setback;
+use crate::kit::wait_timeout::WaitTimeout;
 
 /// Runs work while it leads. One of all who take part leads, first come first served; when its work is done, the next one does. Same
 /// nodes as Curator's `LeaderSelector`, so Java and Rust programs can take turns.
@@ -44,7 +44,7 @@ use crate::kit::setback::Setback;
 ///
 /// A clone is the same instance: with one of them another task can [interrupt](Self::interrupt_leadership) the work, or look at the
 /// [state](Self::state). For leadership that goes on whether or not there is work, use a [`LeaderLatch`](crate::LeaderLatch). The two must
-/// not share a path: the one that comes second fails with [`OtherRecipe`](ErrorKind::OtherRecipe). What else may be on the path of a selector
+/// not share a path: the one that comes second fails with [`RecipeConflict`](ErrorKind::RecipeConflict). What else may be on the path of a selector
 /// is the same as with an [`InterProcessMutex`](crate::InterProcessMutex).
 #[derive(Clone, Debug)]
 pub struct LeaderSelector {
@@ -63,7 +63,7 @@ struct Control {
     requeue: watch::Sender<Option<FencingToken>>,
     /// The term that was interrupted last.
     interrupted: watch::Sender<Option<FencingToken>>,
-    running: tokio::sync::Mutex<()>,
+    run_lock: tokio::sync::Mutex<()>,
 }
 
 /// Options of a [`LeaderSelector`]. From [`LeaderSelector::builder`].
@@ -101,19 +101,19 @@ impl LeaderSelectorBuilder {
     pub fn build(self) -> Result<LeaderSelector, Error> {
         let options = QueueOptions {
             data: (!self.id.is_empty()).then(|| self.id.clone().into()),
-            fails_with_session: false,
+            fail_on_session_loss: false,
             movable: true,
         };
-        let locks = Contenders::of(Role::exclusive(LOCK_NAME)).alone();
-        let queue = Queue::new(&self.client, &self.path, locks, options)?;
+        let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
+        let queue = Queue::new(&self.client, &self.path, rules, options)?;
         Ok(LeaderSelector {
-            candidate: Arc::new(Candidate::new(queue, Standing::Closed(None))),
+            candidate: Arc::new(Candidate::new(queue, CandidateState::Closed(None))),
             control: Arc::new(Control {
                 id: self.id,
                 auto_requeue: self.auto_requeue,
                 requeue: watch::Sender::new(None),
                 interrupted: watch::Sender::new(None),
-                running: tokio::sync::Mutex::default(),
+                run_lock: tokio::sync::Mutex::default(),
             }),
         })
     }
@@ -152,7 +152,7 @@ impl LeaderSelector {
     /// see [`Guard::run`], also for what that cannot stop. If it panics, the leadership is given back, and the panic goes on to the caller.
     ///
     /// The work is called once for each term, so it cannot keep a mutable borrow of what it captures: the compiler says then that an `async
-    /// closure does not implement FnMut`. What it changes is in an atomic, a `Mutex` or a channel:
+    /// closure does not implement FnMut`. Read it changes is in an atomic, a `Mutex` or a channel:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -181,12 +181,12 @@ impl LeaderSelector {
     /// The inner error is that of the work, which ends the run, also with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue): a warning in
     /// the log says so then. The outer ones:
     ///
-    /// * [`Unsafe`](ErrorKind::Unsafe), [`Lost`](ErrorKind::Lost): the work was stopped, because somebody else may lead, or is to lead by
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired), [`Lost`](ErrorKind::Lost): the work was stopped, because somebody else may lead, or is to lead by
     ///   [`hand_over`](Self::hand_over). Not if the selector queues again.
     /// * [`Interrupted`](ErrorKind::Interrupted): by [`interrupt_leadership`](Self::interrupt_leadership). Not if it queues again.
     /// * [`Closed`](ErrorKind::Closed): the client is closed.
     /// * [`Request`](ErrorKind::Request): the server refuses a request (no permission, the path is an ephemeral node, a quota).
-    /// * [`OtherRecipe`](ErrorKind::OtherRecipe): the path is used by latches, or by locks that this selector does not wait for.
+    /// * [`RecipeConflict`](ErrorKind::RecipeConflict): the path is used by latches, or by locks that this selector does not wait for.
     ///
     /// # Panics
     ///
@@ -207,14 +207,14 @@ impl LeaderSelector {
         F: Future<Output = Result<T, E>>,
     {
         loop {
-            let ran = self.run_within(&Patience::default(), &mut work).await?;
-            if let Some(done) = ran {
-                return Ok(done);
+            let result = self.run_terms(&WaitTimeout::default(), &mut work).await?;
+            if let Some(outcome) = result {
+                return Ok(outcome);
             }
         }
     }
 
-    /// As [`run`](Self::run), but waits for `limit` at most until it leads; `None` when the time is up. The work was not called then, and
+    /// As [`run`](Self::run), but waits for `timeout` at most until it leads; `None` when the time is up. The work was not called then, and
     /// this selector has left the queue.
     ///
     /// ```
@@ -253,47 +253,47 @@ impl LeaderSelector {
     /// As [`run`](Self::run).
     pub async fn run_timeout<T, E, F>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         mut work: impl FnMut(GuardWatcher) -> F,
     ) -> Result<Option<Result<T, E>>, Error>
     where
         F: Future<Output = Result<T, E>>,
     {
-        self.run_within(&Patience::of(limit), &mut work).await
+        self.run_terms(&WaitTimeout::new(timeout), &mut work).await
     }
 
-    async fn run_within<T, E, F>(
+    async fn run_terms<T, E, F>(
         &self,
-        patience: &Patience,
+        timeout: &WaitTimeout,
         work: &mut impl FnMut(GuardWatcher) -> F,
     ) -> Result<Option<Result<T, E>>, Error>
     where
         F: Future<Output = Result<T, E>>,
     {
-        let _one_at_a_time = tokio::select! {
+        let _run_guard = tokio::select! {
             biased;
-            free = self.control.running.lock() => free,
-            () = patience.over() => return Ok(None),
+            guard = self.control.run_lock.lock() => guard,
+            () = timeout.expired() => return Ok(None),
         };
-        let taking_part = TakingPart::begin(&self.candidate);
-        let failed = |setback| Error::setback(self.path(), setback);
-        let first = self.first_term(patience).await.map_err(failed)?;
-        let Some((mut campaign, mut term)) = first else {
+        let participation = Participation::start(&self.candidate);
+        let to_error = |error| Error::from_attempt(self.path(), error);
+        let first = self.wait_for_first_term(timeout).await.map_err(to_error)?;
+        let Some((mut acquisition, mut term)) = first else {
             return Ok(None);
         };
-        let endless = Patience::default();
+        let no_timeout = WaitTimeout::default();
         loop {
-            let done = self.serve(&term, work).await;
+            let outcome = self.run_term(&term, work).await;
             // The work is dropped by now.
-            let released = match taking_part.give_back() {
+            let released = match participation.end_term() {
                 Some(guard) => guard.release().await,
                 None => Ok(()),
             };
-            let asked = *self.control.requeue.borrow() == Some(term.fencing_token());
-            let again = asked || self.control.auto_requeue;
-            match (done, released) {
+            let requeue_requested = *self.control.requeue.borrow() == Some(term.fencing_token());
+            let should_requeue = requeue_requested || self.control.auto_requeue;
+            match (outcome, released) {
                 (Ok(Err(error)), _) => {
-                    if again {
+                    if should_requeue {
                         tracing::warn!(
                             path = %self.path(),
                             "the work returned an error: run ends with it, and this selector does not queue again; work that returns Ok is \
@@ -303,44 +303,51 @@ impl LeaderSelector {
                     return Ok(Some(Err(error)));
                 }
                 // The node is in everybody's way, also in ours.
-                (_, Err(refused)) if !refused.is_lost() => return Err(refused),
-                (Err(stopped), _) if again => {
+                (_, Err(error)) if !error.is_lost() => return Err(error),
+                (Err(stopped), _) if should_requeue => {
                     tracing::info!(%stopped, "a term ended early, queueing again");
                 }
-                (Ok(Ok(_)), _) if again => {}
-                (done, _) => return done.map(Some),
+                (Ok(Ok(_)), _) if should_requeue => {}
+                (outcome, _) => return outcome.map(Some),
             }
             term = loop {
-                let led = self.candidate.lead(&mut campaign, &endless).await;
-                if let Some(term) = led.map_err(failed)? {
+                let acquired = self
+                    .candidate
+                    .wait_for_term(&mut acquisition, &no_timeout)
+                    .await;
+                if let Some(term) = acquired.map_err(to_error)? {
                     break term;
                 }
             };
         }
     }
 
-    /// Waits for the first term of a run; `None` if that takes longer than `patience` allows, with the place given up.
-    async fn first_term(
+    /// Waits for the first term of a run; `None` if that takes longer than `timeout` allows, with the place given up.
+    async fn wait_for_first_term(
         &self,
-        patience: &Patience,
-    ) -> Result<Option<(Campaign, GuardWatcher)>, Setback> {
+        timeout: &WaitTimeout,
+    ) -> Result<Option<(Acquisition, GuardWatcher)>, AttemptError> {
         let queue = &self.candidate.queue;
-        let led = async {
+        let acquired = async {
             // That of a run that was dropped is nobody to wait for.
-            queue.leaving.gone(&queue.client).await;
-            let mut campaign = Campaign::new(queue);
-            let Some(term) = self.candidate.lead(&mut campaign, patience).await? else {
-                campaign.leave().await?;
+            queue.pending_releases.wait_deleted(&queue.client).await;
+            let mut acquisition = Acquisition::new(queue);
+            let Some(term) = self
+                .candidate
+                .wait_for_term(&mut acquisition, timeout)
+                .await?
+            else {
+                acquisition.leave().await?;
                 return Ok(None);
             };
-            Ok(Some((campaign, term)))
+            Ok(Some((acquisition, term)))
         };
-        let limited = patience.limit(Connection::new(&queue.client), led);
-        limited.await.unwrap_or(Ok(None))
+        let bounded = timeout.run(ConnectionMonitor::new(&queue.client), acquired);
+        bounded.await.unwrap_or(Ok(None))
     }
 
     /// Runs the work of one term to its end, or stops it.
-    async fn serve<T, E, F>(
+    async fn run_term<T, E, F>(
         &self,
         term: &GuardWatcher,
         work: &mut impl FnMut(GuardWatcher) -> F,
@@ -357,7 +364,7 @@ impl LeaderSelector {
         tokio::select! {
             biased;
             () = interrupted => Err(Error::new(self.path().as_str(), ErrorKind::Interrupted)),
-            done = term.run(work(term.clone())) => done,
+            outcome = term.run(work(term.clone())) => outcome,
         }
     }
 
@@ -366,8 +373,8 @@ impl LeaderSelector {
     /// is in the queue, or `run` is to be called.
     pub fn requeue(&self) -> bool {
         // Locked until that is noted: `run` ends the term before it looks.
-        let standing = self.candidate.standing.borrow();
-        let Standing::Leading(guard) = &*standing else {
+        let state = self.candidate.state.borrow();
+        let CandidateState::Leading(guard) = &*state else {
             return false;
         };
         let term = Some(guard.fencing_token());
@@ -378,8 +385,8 @@ impl LeaderSelector {
     /// concerned, however often this is called.
     #[doc(alias = "CancelLeadershipException")]
     pub fn interrupt_leadership(&self) -> bool {
-        let term = match &*self.candidate.standing.borrow() {
-            Standing::Leading(guard) => guard.fencing_token(),
+        let term = match &*self.candidate.state.borrow() {
+            CandidateState::Leading(guard) => guard.fencing_token(),
             _ => return false,
         };
         self.control.interrupted.send_replace(Some(term));
@@ -388,21 +395,21 @@ impl LeaderSelector {
 }
 
 /// Dropped by the end of a run, whichever it is, it leaves the election.
-struct TakingPart<'c>(&'c Candidate);
+struct Participation<'c>(&'c Candidate);
 
-impl<'c> TakingPart<'c> {
-    fn begin(candidate: &'c Candidate) -> Self {
-        candidate.standing.send_replace(Standing::Entering);
+impl<'c> Participation<'c> {
+    fn start(candidate: &'c Candidate) -> Self {
+        candidate.state.send_replace(CandidateState::Enqueuing);
         Self(candidate)
     }
 
-    fn give_back(&self) -> Option<Guard> {
-        self.0.learn(News::Entering)
+    fn end_term(&self) -> Option<Guard> {
+        self.0.apply(CandidateEvent::Enqueuing)
     }
 }
 
-impl Drop for TakingPart<'_> {
+impl Drop for Participation<'_> {
     fn drop(&mut self) {
-        drop(self.0.learn(News::Closed(None)));
+        drop(self.0.apply(CandidateEvent::Closed(None)));
     }
 }

@@ -14,10 +14,10 @@ use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::{Connection, ConnectionState};
+use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::movable::is_movable;
-use crate::kit::patience::ANSWERS;
 use crate::kit::queue::Queue;
+use crate::kit::wait_timeout::REPLY_TIMEOUT;
 use crate::participant::Participant;
 
 /// What is to be done so that somebody leads next.
@@ -39,22 +39,26 @@ fn next_step<'p>(
     leader: Option<ZPath<'_>>,
     id: &str,
 ) -> Result<Step<'p>, ErrorKind> {
-    let nobody = || ErrorKind::NoParticipant { id: id.to_owned() };
+    let not_found = || ErrorKind::ParticipantNotFound { id: id.to_owned() };
     let (first, waiting) = match (participants.split_first(), leader) {
         (Some((first, waiting)), leader)
             if leader.is_none_or(|leader| leader == first.path.as_path()) =>
         {
             (first, waiting)
         }
-        (None, None) => return Err(nobody()),
-        _ => return Err(ErrorKind::NotLeading),
+        (None, None) => return Err(not_found()),
+        _ => return Err(ErrorKind::NotLeader),
     };
-    let place = waiting.iter().position(|one| one.id() == id);
-    let place = place.ok_or_else(nobody)?;
-    let (between, successor) = (&waiting[..place], &waiting[place]);
-    let mut names = between.iter().filter_map(|one| one.path.name());
-    if let Some(fixed) = names.find(|name| !is_movable(name)) {
-        let node = fixed.to_owned();
+    let index = waiting
+        .iter()
+        .position(|participant| participant.id() == id);
+    let index = index.ok_or_else(not_found)?;
+    let (between, successor) = (&waiting[..index], &waiting[index]);
+    let mut names = between
+        .iter()
+        .filter_map(|participant| participant.path.name());
+    if let Some(unmovable) = names.find(|name| !is_movable(name)) {
+        let node = unmovable.to_owned();
         return Err(ErrorKind::NotMovable { node });
     }
     Ok(match between {
@@ -72,7 +76,7 @@ fn next_step<'p>(
 /// # Cancellation
 ///
 /// *Unknown outcome*: it may be the next one.
-pub(super) async fn appoint(
+pub(super) async fn set_successor(
     queue: &Queue,
     leader: Option<ZPath<'_>>,
     id: &str,
@@ -84,10 +88,11 @@ pub(super) async fn appoint(
             Ok(step) => step,
             // The server that was asked may be behind the one where somebody has just begun to wait.
             Err(_) if !is_synced => {
-                match queue.asking.sync(queue.path()).await {
+                match queue.bounded_client.sync(queue.path()).await {
                     Ok(()) => is_synced = true,
-                    Err(error) if is_cut_off(&error) && finds_a_server(queue).await => {}
-                    Err(error) => return Err(Error::failed(queue.path(), error)),
+                    Err(error)
+                        if is_read_only_error(&error) && wait_for_writable_server(queue).await => {}
+                    Err(error) => return Err(Error::from_client(queue.path(), error)),
                 }
                 continue;
             }
@@ -101,11 +106,11 @@ pub(super) async fn appoint(
                 successor,
             } => {
                 tracing::info!(path = %queue.path, %id, moved = between.len(), "appoints the next leader");
-                let mut multi: Multi<'_> = queue.asking.multi();
+                let mut multi: Multi<'_> = queue.bounded_client.multi();
                 multi.check(&leader.path);
                 multi.check(&successor.path);
-                for one in between {
-                    multi.delete(&one.path);
+                for participant in between {
+                    multi.delete(&participant.path);
                 }
                 match multi.commit().await.map_err(zk_client::Error::from) {
                     Ok(_) => {}
@@ -113,8 +118,8 @@ pub(super) async fn appoint(
                     Err(error)
                         if error.code() == Some(ErrorCode::NO_NODE) || error.is_transient() => {}
                     Err(error) => {
-                        if !is_cut_off(&error) || !finds_a_server(queue).await {
-                            return Err(Error::failed(queue.path(), error));
+                        if !is_read_only_error(&error) || !wait_for_writable_server(queue).await {
+                            return Err(Error::from_client(queue.path(), error));
                         }
                     }
                 }
@@ -124,14 +129,14 @@ pub(super) async fn appoint(
 }
 
 /// Whether a server has refused this because it is cut off from its ensemble. Such a one answers questions, and the client looks for another.
-fn is_cut_off(error: &zk_client::Error) -> bool {
+fn is_read_only_error(error: &zk_client::Error) -> bool {
     error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }
 
 /// Whether there is a server that takes writes, now or soon.
-async fn finds_a_server(queue: &Queue) -> bool {
-    let mut connection = Connection::new(&queue.asking);
-    let found = tokio::time::timeout(ANSWERS, connection.usable()).await;
+async fn wait_for_writable_server(queue: &Queue) -> bool {
+    let mut connection = ConnectionMonitor::new(&queue.bounded_client);
+    let found = tokio::time::timeout(REPLY_TIMEOUT, connection.wait_connected()).await;
     found.is_ok_and(|state| state != ConnectionState::Closed)
 }
 
@@ -147,65 +152,67 @@ mod tests {
     const LEADER: usize = 0;
     const CLIENTS: usize = 4;
     /// Two requests at the same time: the leader's, and that of somebody who takes no part. Each wants this one to be the next.
-    const WANTED: [usize; 2] = [3, 2];
+    const SUCCESSORS: [usize; 2] = [3, 2];
 
     #[derive(Clone, Copy, Debug)]
     enum Event {
         /// Its session ends, or it leaves the election.
         Leaves(usize),
         /// It has no node, for whichever reason, and queues again.
-        Queues(usize),
+        Enqueues(usize),
         /// A request reads the list and decides.
-        Looks(usize),
+        Plans(usize),
         /// The transaction of a request is done or refused. Whether the answer arrives makes no difference: the list is read next.
         Commits(usize),
         /// The leader's request is done, and its term ends.
-        Ends,
+        TermEnds,
     }
 
     /// What a request has decided: the nodes that must be there, and those to delete.
     #[derive(Clone, Debug, Default)]
-    struct Decided {
-        there: Vec<ZPathBuf>,
+    struct Plan {
+        checked: Vec<ZPathBuf>,
         between: Vec<ZPathBuf>,
         done: bool,
     }
 
     #[derive(Clone)]
-    struct World {
+    struct Model {
         /// In the order of creation; the first one leads.
         nodes: Vec<Participant>,
         created: i64,
         /// A client of Java Curator.
         java: Option<usize>,
-        own: ZPathBuf,
-        requests: [Decided; 2],
+        leader_path: ZPathBuf,
+        requests: [Plan; 2],
         terms: Vec<FencingToken>,
     }
 
-    impl World {
+    impl Model {
         fn new(java: Option<usize>) -> Self {
-            let mut world = Self {
+            let mut model = Self {
                 nodes: Vec::new(),
                 created: 0,
                 java,
-                own: ZPathBuf::new("/none").unwrap(),
+                leader_path: ZPathBuf::new("/none").unwrap(),
                 requests: Default::default(),
                 terms: Vec::new(),
             };
             for client in 0..CLIENTS {
-                world.queue(client);
+                model.enqueue(client);
             }
-            world.own = world.nodes[LEADER].path.clone();
-            world
+            model.leader_path = model.nodes[LEADER].path.clone();
+            model
         }
 
-        fn place(&self, client: usize) -> Option<usize> {
+        fn position(&self, client: usize) -> Option<usize> {
             let session = SessionId(i64::try_from(client).unwrap());
-            self.nodes.iter().position(|one| one.session == session)
+            self.nodes
+                .iter()
+                .position(|participant| participant.session == session)
         }
 
-        fn queue(&mut self, client: usize) {
+        fn enqueue(&mut self, client: usize) {
             let id = new_id(self.java != Some(client));
             let path = format!("/e/_c_{id}-latch-{:010}", self.created);
             self.created += 1;
@@ -219,114 +226,126 @@ mod tests {
             self.nodes.push(node);
         }
 
-        fn decide(&self, request: usize) -> Result<Decided, ErrorKind> {
-            let leader = (request == 0).then_some(self.own.as_path());
-            let path = |one: &Participant| one.path.clone();
-            let step = next_step(&self.nodes, leader, &WANTED[request].to_string())?;
+        fn decide(&self, request: usize) -> Result<Plan, ErrorKind> {
+            let leader = (request == 0).then_some(self.leader_path.as_path());
+            let path = |participant: &Participant| participant.path.clone();
+            let step = next_step(&self.nodes, leader, &SUCCESSORS[request].to_string())?;
             Ok(match step {
                 Step::Done(successor) => {
-                    assert_eq!(self.place(WANTED[request]), Some(1));
+                    assert_eq!(self.position(SUCCESSORS[request]), Some(1));
                     assert_eq!(*successor, self.nodes[1]);
-                    Decided {
+                    Plan {
                         done: true,
-                        ..Decided::default()
+                        ..Plan::default()
                     }
                 }
                 Step::Move {
                     leader,
                     between,
                     successor,
-                } => Decided {
-                    there: vec![path(leader), path(successor)],
+                } => Plan {
+                    checked: vec![path(leader), path(successor)],
                     between: between.iter().map(path).collect(),
                     done: false,
                 },
             })
         }
 
-        fn commit(&mut self, decided: &Decided) -> bool {
-            let there = |path: &ZPathBuf| self.nodes.iter().any(|one| one.path == *path);
-            let fits = decided.there.iter().chain(&decided.between).all(there);
-            if fits {
-                let first = self.nodes[0].path.clone();
-                let java = self.java.and_then(|java| self.place(java));
-                let java = java.map(|place| self.nodes[place].path.clone());
+        fn commit(&mut self, plan: &Plan) -> bool {
+            let exists = |path: &ZPathBuf| {
                 self.nodes
-                    .retain(|one| !decided.between.contains(&one.path));
+                    .iter()
+                    .any(|participant| participant.path == *path)
+            };
+            let succeeds = plan.checked.iter().chain(&plan.between).all(exists);
+            if succeeds {
+                let first = self.nodes[0].path.clone();
+                let java = self.java.and_then(|java| self.position(java));
+                let java = java.map(|index| self.nodes[index].path.clone());
+                self.nodes
+                    .retain(|participant| !plan.between.contains(&participant.path));
                 assert_eq!(self.nodes[0].path, first, "a term ended");
-                assert_eq!(self.nodes[1].path, decided.there[1]);
-                assert!(java.is_none_or(|java| self.nodes.iter().any(|one| one.path == java)));
+                assert_eq!(self.nodes[1].path, plan.checked[1]);
+                assert!(java.is_none_or(|java| {
+                    self.nodes
+                        .iter()
+                        .any(|participant| participant.path == java)
+                }));
             }
-            fits
+            succeeds
         }
 
         /// False if that cannot happen now.
-        fn happens(&mut self, event: Event) -> bool {
+        fn step(&mut self, event: Event) -> bool {
             let possible = match event {
                 Event::Leaves(client) => self
-                    .place(client)
-                    .map(|place| self.nodes.remove(place))
+                    .position(client)
+                    .map(|index| self.nodes.remove(index))
                     .is_some(),
-                Event::Queues(client) => {
-                    let queues = self.place(client).is_none();
-                    if queues {
-                        self.queue(client);
+                Event::Enqueues(client) => {
+                    let enqueues = self.position(client).is_none();
+                    if enqueues {
+                        self.enqueue(client);
                     }
-                    queues
+                    enqueues
                 }
-                Event::Looks(request) => match self.decide(request) {
-                    Ok(decided) => {
-                        self.requests[request] = decided;
+                Event::Plans(request) => match self.decide(request) {
+                    Ok(plan) => {
+                        self.requests[request] = plan;
                         true
                     }
                     Err(_) => false,
                 },
                 Event::Commits(request) => {
-                    let decided = std::mem::take(&mut self.requests[request]);
-                    let commits = !decided.between.is_empty();
+                    let plan = std::mem::take(&mut self.requests[request]);
+                    let commits = !plan.between.is_empty();
                     if commits {
-                        self.commit(&decided);
+                        self.commit(&plan);
                     }
                     commits
                 }
-                Event::Ends => {
+                Event::TermEnds => {
                     let done = std::mem::take(&mut self.requests[0].done);
-                    self.nodes.retain(|one| !done || one.path != self.own);
+                    self.nodes
+                        .retain(|participant| !done || participant.path != self.leader_path);
                     done
                 }
             };
-            let leads = self.nodes.first().map(|one| one.fencing_token);
-            if leads.is_some() && leads != self.terms.last().copied() {
-                self.terms.extend(leads);
+            let leader_token = self
+                .nodes
+                .first()
+                .map(|participant| participant.fencing_token);
+            if leader_token.is_some() && leader_token != self.terms.last().copied() {
+                self.terms.extend(leader_token);
             }
             possible
         }
     }
 
-    fn check(world: &World, events: &mut Vec<Event>, depth: usize) -> usize {
-        assert!(world.terms.is_sorted(), "{events:?}: {:?}", world.terms);
+    fn check(model: &Model, events: &mut Vec<Event>, depth: usize) -> usize {
+        assert!(model.terms.is_sorted(), "{events:?}: {:?}", model.terms);
         // Whoever is not disturbed any more gets there with one transaction, or is refused.
-        for request in 0..WANTED.len() {
-            let mut alone = world.clone();
-            if let Ok(decided) = alone.decide(request)
-                && !decided.done
+        for request in 0..SUCCESSORS.len() {
+            let mut undisturbed = model.clone();
+            if let Ok(plan) = undisturbed.decide(request)
+                && !plan.done
             {
-                assert!(alone.commit(&decided), "{events:?}");
-                assert!(alone.decide(request).unwrap().done, "{events:?}");
+                assert!(undisturbed.commit(&plan), "{events:?}");
+                assert!(undisturbed.decide(request).unwrap().done, "{events:?}");
             }
         }
         if depth == 0 {
             return 1;
         }
         let clients =
-            (0..CLIENTS).flat_map(|client| [Event::Leaves(client), Event::Queues(client)]);
-        let requests =
-            (0..WANTED.len()).flat_map(|request| [Event::Looks(request), Event::Commits(request)]);
+            (0..CLIENTS).flat_map(|client| [Event::Leaves(client), Event::Enqueues(client)]);
+        let requests = (0..SUCCESSORS.len())
+            .flat_map(|request| [Event::Plans(request), Event::Commits(request)]);
         let mut checked = 1;
-        for event in clients.chain(requests).chain([Event::Ends]) {
-            let mut next = world.clone();
+        for event in clients.chain(requests).chain([Event::TermEnds]) {
+            let mut next = model.clone();
             events.push(event);
-            if next.happens(event) {
+            if next.step(event) {
                 checked += check(&next, events, depth - 1);
             }
             events.pop();
@@ -335,42 +354,42 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_meanwhile_one_leads_and_tokens_grow() {
+    fn handover_keeps_tokens_increasing_for_every_event_order() {
         for java in [None, Some(1), Some(2), Some(3), Some(LEADER)] {
-            let checked = check(&World::new(java), &mut Vec::new(), 5);
+            let checked = check(&Model::new(java), &mut Vec::new(), 5);
             assert!(checked > 1000, "{checked}");
         }
     }
 
     #[test]
-    fn who_cannot_be_moved_is_refused_and_who_is_behind_does_not_count() {
-        let wanted = |java, id: &str| {
-            let world = World::new(java);
-            next_step(&world.nodes, None, id).map(|step| match step {
+    fn handover_fails_for_unmovable_predecessor_or_unknown_id() {
+        let moved_count = |java, id: &str| {
+            let model = Model::new(java);
+            next_step(&model.nodes, None, id).map(|step| match step {
                 Step::Done(_) => 0,
                 Step::Move { between, .. } => between.len(),
             })
         };
-        assert_eq!(wanted(None, "3").unwrap(), 2);
-        assert_eq!(wanted(None, "1").unwrap(), 0);
+        assert_eq!(moved_count(None, "3").unwrap(), 2);
+        assert_eq!(moved_count(None, "1").unwrap(), 0);
         // The leader, the one that is named, and one behind it may be Java's.
         for java in [LEADER, 2, 3] {
-            assert_eq!(wanted(Some(java), "2").unwrap(), 1);
+            assert_eq!(moved_count(Some(java), "2").unwrap(), 1);
         }
-        let refused = wanted(Some(1), "2").unwrap_err();
-        assert!(matches!(refused, ErrorKind::NotMovable { node } if node.ends_with("0000000001")));
-        for nobody in ["0", "7", ""] {
-            let refused = wanted(None, nobody).unwrap_err();
-            assert!(matches!(refused, ErrorKind::NoParticipant { id } if id == nobody));
+        let error = moved_count(Some(1), "2").unwrap_err();
+        assert!(matches!(error, ErrorKind::NotMovable { node } if node.ends_with("0000000001")));
+        for unknown_id in ["0", "7", ""] {
+            let error = moved_count(None, unknown_id).unwrap_err();
+            assert!(matches!(error, ErrorKind::ParticipantNotFound { id } if id == unknown_id));
         }
     }
 
     #[test]
-    fn whoever_does_not_lead_any_more_hands_nothing_over() {
-        let mut world = World::new(None);
-        assert!(world.happens(Event::Leaves(LEADER)));
-        assert!(matches!(world.decide(0), Err(ErrorKind::NotLeading)));
-        let nobody = next_step(&[], None, "1").unwrap_err();
-        assert!(matches!(nobody, ErrorKind::NoParticipant { .. }));
+    fn former_leader_cannot_hand_over() {
+        let mut model = Model::new(None);
+        assert!(model.step(Event::Leaves(LEADER)));
+        assert!(matches!(model.decide(0), Err(ErrorKind::NotLeader)));
+        let not_found = next_step(&[], None, "1").unwrap_err();
+        assert!(matches!(not_found, ErrorKind::ParticipantNotFound { .. }));
     }
 }

@@ -12,17 +12,17 @@ use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::campaign::Campaign;
-use crate::kit::connection::Connection;
+use crate::kit::acquisition::Acquisition;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::connection::ConnectionMonitor;
 use crate::kit::contender::LastRead;
 use crate::kit::hold::Hold;
-use crate::kit::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE};
-use crate::kit::node::OwnNode;
-use crate::kit::order::{Contenders, Role};
-use crate::kit::patience::Patience;
+use crate::kit::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
+use crate::kit::node::OwnedNode;
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::setback::Setback;
-use crate::kit::until;
+use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::wait_until;
 use crate::participant::Explanation;
 use crate::values::SharedCount;
 
@@ -49,17 +49,17 @@ impl From<&SharedCount> for LeaseCount {
 }
 
 impl LeaseCount {
-    async fn now(&self) -> Result<i64, Error> {
+    async fn get(&self) -> Result<i64, Error> {
         match &self.0 {
             Count::Fixed(leases) => Ok((*leases).into()),
-            Count::Shared(leases) => Ok(leases.get_patiently().await?.value.into()),
+            Count::Shared(leases) => Ok(leases.get_retrying_forever().await?.value.into()),
         }
     }
 
     /// Waits until the number is another one; never, if it is fixed.
     async fn changed(&self, last: i64) -> Result<i64, Error> {
         match (&self.0, i32::try_from(last)) {
-            (Count::Shared(leases), Ok(last)) => Ok(leases.changed(last).await?.into()),
+            (Count::Shared(leases), Ok(last)) => Ok(leases.wait_changed(last).await?.into()),
             _ => std::future::pending().await,
         }
     }
@@ -82,36 +82,36 @@ struct Inner {
 
 /// How a lease's node stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lease {
+enum LeaseStatus {
     Granted,
-    Waits,
+    Waiting,
     /// Somebody deleted it.
-    Vanished,
+    NodeGone,
 }
 
 /// Why leases were not acquired.
 #[derive(Debug)]
-enum Failure {
-    Setback(Setback),
+enum AcquireError {
+    Attempt(AttemptError),
     /// Of the count.
-    Error(Error),
+    Count(Error),
 }
 
-impl From<Setback> for Failure {
-    fn from(setback: Setback) -> Self {
-        Self::Setback(setback)
+impl From<AttemptError> for AcquireError {
+    fn from(error: AttemptError) -> Self {
+        Self::Attempt(error)
     }
 }
 
-impl From<zk_client::Error> for Failure {
+impl From<zk_client::Error> for AcquireError {
     fn from(error: zk_client::Error) -> Self {
-        Self::Setback(error.into())
+        Self::Attempt(error.into())
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for AcquireError {
     fn from(error: Error) -> Self {
-        Self::Error(error)
+        Self::Count(error)
     }
 }
 
@@ -124,13 +124,13 @@ impl Semaphore {
     ) -> Result<Self, Error> {
         let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
         let path = ZPathBuf::new(path).map_err(bad_path)?;
-        let below = |name: &str| path.join(name).map_err(bad_path);
-        let [in_locks, in_leases] = SEMAPHORE;
+        let child = |name: &str| path.join(name).map_err(bad_path);
+        let [locks_name, leases_name] = SEMAPHORE_CHILDREN;
         // What an operator wants to know stands in the leases; Curator's locks hold the default data, too.
         let mut locks = Queue::new(
             client,
-            below(in_locks)?.as_path().as_str(),
-            Contenders::of(Role::exclusive(LOCK_NAME)),
+            child(locks_name)?.as_path().as_str(),
+            QueueRules::new(Role::exclusive(LOCK_NAME)),
             QueueOptions {
                 data: None,
                 ..options
@@ -138,11 +138,11 @@ impl Semaphore {
         )?;
         let leases = Queue::new(
             client,
-            below(in_leases)?.as_path().as_str(),
-            Contenders::of(Role::shared(LEASE_NAME)),
+            child(leases_name)?.as_path().as_str(),
+            QueueRules::new(Role::shared(LEASE_NAME)),
             options,
         )?;
-        locks.leaving = Arc::clone(&leases.leaving);
+        locks.pending_releases = Arc::clone(&leases.pending_releases);
         Ok(Self {
             inner: Arc::new(Inner {
                 path,
@@ -162,11 +162,11 @@ impl Semaphore {
         self.inner.path.as_path()
     }
 
-    pub(super) async fn acquire_many(&self, wanted: u32) -> Result<Guard, Error> {
-        self.check(wanted)?;
-        let patience = Patience::default();
+    pub(super) async fn acquire_many(&self, requested: u32) -> Result<Guard, Error> {
+        self.validate_count(requested)?;
+        let timeout = WaitTimeout::default();
         loop {
-            if let Some(guard) = self.attempts(wanted, &patience).await? {
+            if let Some(guard) = self.acquire_with_retry(requested, &timeout).await? {
                 return Ok(guard);
             }
         }
@@ -174,107 +174,126 @@ impl Semaphore {
 
     pub(super) async fn acquire_many_timeout(
         &self,
-        wanted: u32,
-        time: Duration,
+        requested: u32,
+        timeout: Duration,
     ) -> Result<Option<Guard>, Error> {
-        self.check(wanted)?;
+        self.validate_count(requested)?;
         let client = &self.inner.locks.client;
-        let patience = Patience::of(time);
-        let attempts = async {
-            self.inner.leases.leaving.gone(client).await;
-            self.attempts(wanted, &patience).await
+        let wait_timeout = WaitTimeout::new(timeout);
+        let acquire = async {
+            self.inner
+                .leases
+                .pending_releases
+                .wait_deleted(client)
+                .await;
+            self.acquire_with_retry(requested, &wait_timeout).await
         };
-        let limited = patience.limit(Connection::new(client), attempts).await;
-        limited.unwrap_or(Ok(None))
+        let bounded = wait_timeout
+            .run(ConnectionMonitor::new(client), acquire)
+            .await;
+        bounded.unwrap_or(Ok(None))
     }
 
     /// With a fixed number, what can never be had is refused.
-    fn check(&self, asked: u32) -> Result<(), Error> {
-        let leases = match self.inner.count.0 {
-            Count::Fixed(leases) => leases,
+    fn validate_count(&self, requested: u32) -> Result<(), Error> {
+        let max_leases = match self.inner.count.0 {
+            Count::Fixed(max_leases) => max_leases,
             Count::Shared(_) => u32::MAX,
         };
-        if (1..=leases).contains(&asked) {
+        if (1..=max_leases).contains(&requested) {
             return Ok(());
         }
-        let kind = ErrorKind::BadLeases { asked, leases };
+        let kind = ErrorKind::InvalidLeaseCount {
+            requested,
+            max_leases,
+        };
         Err(Error::new(self.path().as_str(), kind))
     }
 
     /// Acquires, again after setbacks that allow it; `None` if others were to be waited for longer than `patience` allows.
-    async fn attempts(&self, wanted: u32, patience: &Patience) -> Result<Option<Guard>, Error> {
+    async fn acquire_with_retry(
+        &self,
+        requested: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Guard>, Error> {
         let locks = &self.inner.locks;
         loop {
-            let setback = match self.attempt(wanted, patience).await {
-                Ok(holds) => return Ok(holds.map(|holds| Guard::of(self.path(), holds))),
-                Err(Failure::Error(error)) => return Err(error),
-                Err(Failure::Setback(setback)) => setback,
+            let failure = match self.acquire_once(requested, timeout).await {
+                Ok(holds) => return Ok(holds.map(|holds| Guard::from_holds(self.path(), holds))),
+                Err(AcquireError::Count(error)) => return Err(error),
+                Err(AcquireError::Attempt(error)) => error,
             };
             locks
-                .after(setback)
+                .recover(failure)
                 .await
-                .map_err(|setback| Error::setback(self.path(), setback))?;
+                .map_err(|error| Error::from_attempt(self.path(), error))?;
         }
     }
 
-    async fn attempt(
+    async fn acquire_once(
         &self,
-        wanted: u32,
-        patience: &Patience,
-    ) -> Result<Option<Vec<Hold>>, Failure> {
-        let mut campaign = Campaign::new(&self.inner.locks);
-        let for_ever = Patience::default();
+        requested: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Vec<Hold>>, AcquireError> {
+        let mut acquisition = Acquisition::new(&self.inner.locks);
+        let no_timeout = WaitTimeout::default();
         let lock = tokio::select! {
             biased;
-            lock = campaign.turn(&for_ever) => lock?,
-            full = self.full_for_long(wanted, patience) => {
+            lock = acquisition.acquire(&no_timeout) => lock?,
+            full = self.time_out_when_full(requested, timeout) => {
                 full?;
                 None
             }
         };
         let Some(lock) = lock else {
-            campaign.leave().await?;
+            acquisition.leave().await?;
             return Ok(None);
         };
-        let taken = self.take(wanted, lock.watcher().session, patience).await?;
+        let taken = self
+            .take_leases(requested, lock.watcher().session, timeout)
+            .await?;
         match lock.release().await {
             // Somebody deleted the lock, which has done its work.
-            Ok(()) | Err(Setback::NodeGone) => Ok(taken),
-            Err(setback) => Err(setback.into()),
+            Ok(()) | Err(AttemptError::NodeGone) => Ok(taken),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Waits until there are too few leases, and then for as long as `patience` allows. As long as there are enough, those ahead in
     /// the queue do not keep anybody waiting for longer than their requests take.
-    async fn full_for_long(&self, wanted: u32, patience: &Patience) -> Result<(), Failure> {
-        if patience.is_unlimited() {
+    async fn time_out_when_full(
+        &self,
+        requested: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<(), AcquireError> {
+        if timeout.is_unlimited() {
             return std::future::pending().await;
         }
-        self.until(&self.inner.leases.client, |names, count| {
+        self.wait_until(&self.inner.leases.client, |names, count| {
             let taken = self.inner.leases.count(names);
-            (i64::from(taken) + i64::from(wanted) > count).then_some(())
+            (i64::from(taken) + i64::from(requested) > count).then_some(())
         })
         .await?;
-        patience.over().await;
+        timeout.expired().await;
         Ok(())
     }
 
     /// Takes leases in this session, which has the turn. `None` if there were too few for longer than `patience` allows; then nothing
     /// is left of them.
-    async fn take(
+    async fn take_leases(
         &self,
-        wanted: u32,
+        requested: u32,
         session: SessionId,
-        patience: &Patience,
-    ) -> Result<Option<Vec<Hold>>, Failure> {
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Vec<Hold>>, AcquireError> {
         let leases = &self.inner.leases;
         let client = leases.client.with_session(session);
         let mut holds: Vec<Hold> = Vec::new();
-        while holds.len() < usize::try_from(wanted).unwrap_or(usize::MAX) {
-            let connection = Connection::new(&client);
+        while holds.len() < usize::try_from(requested).unwrap_or(usize::MAX) {
+            let connection = ConnectionMonitor::new(&client);
             let create = || {
                 let mode = CreateMode::EphemeralSequential;
-                OwnNode::create(
+                OwnedNode::create(
                     &client,
                     leases.path(),
                     leases.new_id(),
@@ -284,121 +303,126 @@ impl Semaphore {
                 )
             };
             // Polled in this order, so sent in this order: the list, when all goes well, shows our node and saves a round trip.
-            let (node, listed) =
-                tokio::join!(biased; connection.writing(create), leases.children(&client));
+            let (node, prefetched_children) = tokio::join!(biased; connection.retry_on_read_only(create), leases.children(&client));
             let node = node?;
-            if !self.granted(&client, &node, listed.ok(), patience).await? {
+            if !self
+                .wait_granted(&client, &node, prefetched_children.ok(), timeout)
+                .await?
+            {
                 node.delete(&connection).await?;
                 for hold in holds.iter().rev() {
                     hold.release().await?;
                 }
                 return Ok(None);
             }
-            let hold = Hold::begin(&leases.client, node, LastRead::default(), connection);
-            leases.leaving.follow(hold.watcher().state.clone());
+            let hold = Hold::start(&leases.client, node, LastRead::default(), connection);
+            leases.pending_releases.track(hold.watcher().state.clone());
             holds.push(hold);
         }
         Ok(Some(holds))
     }
 
-    /// Waits until there are no more nodes than leases; false if that takes longer than `patience` allows. `listed` are the names
+    /// Waits until there are no more nodes than leases; false if that takes longer than `patience` allows. `prefetched_children` are the names
     /// that were read along with the create.
-    async fn granted(
+    async fn wait_granted(
         &self,
         client: &Client,
-        node: &OwnNode,
-        mut listed: Option<Vec<String>>,
-        patience: &Patience,
-    ) -> Result<bool, Failure> {
+        node: &OwnedNode,
+        mut prefetched_children: Option<Vec<String>>,
+        timeout: &WaitTimeout,
+    ) -> Result<bool, AcquireError> {
         let (leases, name) = (&self.inner.leases, node.name().to_owned());
-        let look = |names: &[String], count| {
+        let status_of = |names: &[String], count| {
             if !names.contains(&name) {
-                return Lease::Vanished;
+                return LeaseStatus::NodeGone;
             }
             if i64::from(leases.count(names)) > count {
-                return Lease::Waits;
+                return LeaseStatus::Waiting;
             }
-            Lease::Granted
+            LeaseStatus::Granted
         };
-        let mut connection = Connection::new(client);
+        let mut connection = ConnectionMonitor::new(client);
         loop {
-            let now = |names: &[String], count| Some(look(names, count));
-            let clear = |names: &[String], count| {
-                let lease = look(names, count);
-                (lease != Lease::Waits).then_some(lease)
+            let current = |names: &[String], count| Some(status_of(names, count));
+            let resolved = |names: &[String], count| {
+                let status = status_of(names, count);
+                (status != LeaseStatus::Waiting).then_some(status)
             };
-            let along = match listed.take() {
-                Some(names) => look(&names, self.inner.count.now().await?),
-                None => Lease::Vanished,
+            let prefetched = match prefetched_children.take() {
+                Some(names) => status_of(&names, self.inner.count.get().await?),
+                None => LeaseStatus::NodeGone,
             };
-            let found = match along {
+            let found = match prefetched {
                 // That list may have overtaken a create that had to be repeated.
-                Lease::Vanished => self.until(client, now).await?,
+                LeaseStatus::NodeGone => self.wait_until(client, current).await?,
                 found => found,
             };
-            let lease = match found {
+            let status = match found {
                 // Only now others are waited for.
-                Lease::Waits => tokio::select! {
+                LeaseStatus::Waiting => tokio::select! {
                     biased;
-                    lease = self.until(client, clear) => lease?,
-                    () = patience.over() => return Ok(false),
+                    status = self.wait_until(client, resolved) => status?,
+                    () = timeout.expired() => return Ok(false),
                 },
-                lease => lease,
+                status => status,
             };
-            if lease == Lease::Vanished {
-                node.forget();
-                return Err(Setback::NodeGone.into());
+            if status == LeaseStatus::NodeGone {
+                node.mark_gone();
+                return Err(AttemptError::NodeGone.into());
             }
-            let relied_on = connection.relies_on(node.session()).await;
-            if relied_on.map_err(Setback::from)? {
+            let confirmed = connection.confirm_session(node.session()).await;
+            if confirmed.map_err(AttemptError::from)? {
                 return Ok(true);
             }
         }
     }
 
     /// Waits until `wanted` finds something, given the names of the leases' nodes, and how many leases there are.
-    async fn until<T>(
+    async fn wait_until<T>(
         &self,
         client: &Client,
-        wanted: impl Fn(&[String], i64) -> Option<T>,
-    ) -> Result<T, Failure> {
+        predicate: impl Fn(&[String], i64) -> Option<T>,
+    ) -> Result<T, AcquireError> {
         let (path, leases) = (self.inner.leases.path(), &self.inner.count);
-        let mut count = leases.now().await?;
+        let mut count = leases.get().await?;
         loop {
             let found = tokio::select! {
                 biased;
-                found = until::children(client, path, |names| wanted(names, count)) => found?,
+                found = wait_until::children(client, path, |names| predicate(names, count)) => found?,
                 changed = leases.changed(count) => {
                     count = changed?;
                     continue;
                 }
             };
             // The number may have become another one before the nodes were read.
-            let now = leases.now().await?;
-            if now == count {
+            let latest = leases.get().await?;
+            if latest == count {
                 return Ok(found);
             }
-            count = now;
+            count = latest;
         }
     }
 
     /// The leases that are out, and behind them those who wait.
     pub(super) async fn explain(&self) -> Result<Explanation, Error> {
-        let count = self.inner.count.now().await?;
+        let count = self.inner.count.get().await?;
         let mut leases = self.inner.leases.explain().await?;
         let locks = self.inner.locks.explain().await?;
         let count = usize::try_from(count.max(0)).unwrap_or(usize::MAX);
         // The first in the queue has created the node of its lease by then.
-        let begun = leases.participants.len().saturating_sub(count).min(1);
+        let already_listed = leases.participants.len().saturating_sub(count).min(1);
         let first = leases.participants.first().map(|first| first.path.clone());
         for waiting in leases.participants.iter_mut().skip(count) {
             waiting.waits_for.clone_from(&first);
         }
         leases
             .participants
-            .extend(locks.participants.into_iter().skip(begun));
-        if let Some(holds) = leases.participants.get_mut(count..) {
-            for waiting in holds.iter_mut().filter(|one| one.waits_for.is_none()) {
+            .extend(locks.participants.into_iter().skip(already_listed));
+        if let Some(waiters) = leases.participants.get_mut(count..) {
+            for waiting in waiters
+                .iter_mut()
+                .filter(|participant| participant.waits_for.is_none())
+            {
                 waiting.waits_for.clone_from(&first);
             }
         }
@@ -406,7 +430,7 @@ impl Semaphore {
             participant.position = position;
         }
         leases.path = self.inner.path.clone();
-        leases.strangers.extend(locks.strangers);
+        leases.foreign_children.extend(locks.foreign_children);
         Ok(leases)
     }
 
@@ -414,16 +438,16 @@ impl Semaphore {
         self.acquire_many(1).await
     }
 
-    pub(super) async fn acquire_timeout(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-        self.acquire_many_timeout(1, limit).await
+    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+        self.acquire_many_timeout(1, timeout).await
     }
 
     pub(super) async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         let (leases, count) = (&self.inner.leases, &self.inner.count);
-        leases.leaving.gone(&leases.client).await;
+        leases.pending_releases.wait_deleted(&leases.client).await;
         // Four writes saved.
-        let taken = leases.count_now().await?;
-        if i64::from(taken) >= count.now().await? {
+        let taken = leases.fetch_count().await?;
+        if i64::from(taken) >= count.get().await? {
             return Ok(None);
         }
         self.acquire_many_timeout(1, Duration::ZERO).await

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use zk_proto::ZPath;
 
-use super::owner::{Owner, Owners, OwnersHold, OwnersHolds};
+use super::owner::{Owner, OwnerHold, OwnerState, Owners};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::campaign;
+use crate::kit::acquisition;
 use crate::kit::queue::Queue;
 use crate::participant::Explanation;
-use crate::waiting::granted;
+use crate::pending_acquire::into_guard;
 
 /// One lock, or one side of a lock.
 #[derive(Clone, Debug)]
@@ -41,42 +41,42 @@ impl QueueLock {
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
         loop {
-            let turn = campaign::acquire(&self.queue).await.map(Some);
-            if let Some(guard) = granted(&self.queue, turn)? {
+            let result = acquisition::acquire(&self.queue).await.map(Some);
+            if let Some(guard) = into_guard(&self.queue, result)? {
                 return Ok(guard);
             }
         }
     }
 
-    pub(super) async fn acquire_timeout(&self, limit: Duration) -> Result<Option<Guard>, Error> {
-        let turn = campaign::acquire_within(&self.queue, limit).await;
-        granted(&self.queue, turn)
+    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+        let result = acquisition::acquire_timeout(&self.queue, timeout).await;
+        into_guard(&self.queue, result)
     }
 
     pub(super) async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        let turn = campaign::try_acquire(&self.queue).await;
-        granted(&self.queue, turn)
+        let result = acquisition::try_acquire(&self.queue).await;
+        into_guard(&self.queue, result)
     }
 
     /// Whether an owner has guards of what `side` chooses, and is not in doubt about it.
     pub(super) fn is_held_by(
         &self,
         owner: &Owner,
-        side: impl FnOnce(&OwnersHolds) -> &OwnersHold,
+        side: impl FnOnce(&OwnerState) -> &OwnerHold,
     ) -> bool {
-        let holds = self.owners.of(owner);
-        side(&holds).again().is_some_and(|guard| guard.is_held())
+        let holds = self.owners.state_of(owner);
+        side(&holds).reenter().is_some_and(|guard| guard.is_held())
     }
 
     /// For locks without sides.
     pub(super) async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let holds = self.owners.of(owner);
-        let _turn = holds.turn.lock().await;
-        if let Some(guard) = holds.exclusive.again() {
+        let holds = self.owners.state_of(owner);
+        let _acquire_guard = holds.acquire_lock.lock().await;
+        if let Some(guard) = holds.exclusive.reenter() {
             return Ok(guard);
         }
         let guard = self.acquire().await?;
-        holds.exclusive.note(&guard);
+        holds.exclusive.set(&guard);
         Ok(guard)
     }
 }
@@ -98,12 +98,12 @@ macro_rules! acquiring {
             ///
             /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) if the server refuses a request (no
             /// permission, the path is an ephemeral node, a quota); [`Lost`](crate::ErrorKind::Lost) as said above;
-            /// [`OtherRecipe`](crate::ErrorKind::OtherRecipe) if a recipe came first on this path whose nodes this one does not wait for.
+            /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if a recipe came first on this path whose nodes this one does not wait for.
             ///
             /// # Panics
             ///
             /// Outside of a tokio runtime. The one that it is polled on watches over the guard, and must outlive it:
-            /// [`Unattended`](crate::Loss::Unattended).
+            /// [`RuntimeShutdown`](crate::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation
             ///
@@ -112,7 +112,7 @@ macro_rules! acquiring {
                 self.lock.acquire().await
             }
 
-            /// As [`acquire`](Self::acquire), but waits for `limit` at most; `None` when the time is up, with the place in the
+            /// As [`acquire`](Self::acquire), but waits for `timeout` at most; `None` when the time is up, with the place in the
             /// queue given up.
             ///
             /// Only waiting counts: for others who hold or come first, and for a connection. The requests that it takes do
@@ -128,9 +128,9 @@ macro_rules! acquiring {
             /// As [`acquire`](Self::acquire).
             pub async fn acquire_timeout(
                 &self,
-                limit: std::time::Duration,
+                timeout: std::time::Duration,
             ) -> Result<Option<crate::Guard>, crate::Error> {
-                self.lock.acquire_timeout(limit).await
+                self.lock.acquire_timeout(timeout).await
             }
 
             #[doc = concat!("Acquires ", $what, " if there is nobody to wait for; `None` otherwise.")]
@@ -139,7 +139,7 @@ macro_rules! acquiring {
             /// # Errors
             ///
             /// As [`acquire`](Self::acquire); [`Request`](crate::ErrorKind::Request) if there is no connection for as long as the
-            /// client's requests wait for one ([`connect_patience`](zk_client::ClientBuilder::connect_patience)).
+            /// client's requests wait for one ([`connection_timeout`](zk_client::ClientBuilder::connection_timeout)).
             ///
             /// # Cancellation
             ///
@@ -187,7 +187,7 @@ macro_rules! queueing_lock {
         $crate::locks::lock::acquiring!($type, "the lock", "All who hold the lock or wait for it");
 
         impl $type {
-            /// Queues, and returns when the place in the queue is certain; [`turn`](crate::Waiting::turn) waits for the lock.
+            /// Queues, and returns when the place in the queue is certain; [`wait`](crate::PendingAcquire::wait) waits for the lock.
             ///
             /// # Errors
             ///
@@ -196,8 +196,8 @@ macro_rules! queueing_lock {
             /// # Cancellation
             ///
             /// As [`acquire`](Self::acquire).
-            pub async fn enter(&self) -> Result<crate::Waiting, crate::Error> {
-                crate::Waiting::enter(&self.lock.queue).await
+            pub async fn enter(&self) -> Result<crate::PendingAcquire, crate::Error> {
+                crate::PendingAcquire::enter(&self.lock.queue).await
             }
         }
     };
@@ -224,7 +224,7 @@ macro_rules! queueing_options {
             /// Fails a waiting acquire with [`Lost`](crate::ErrorKind::Lost) when its session ends, or its node is deleted for
             /// another reason, instead of queueing again at the back.
             pub fn fail_on_session_loss(mut self) -> Self {
-                self.options.fails_with_session = true;
+                self.options.fail_on_session_loss = true;
                 self
             }
         }

@@ -15,9 +15,9 @@ use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::connection::Connection;
-use crate::kit::patience::Patience;
+use crate::kit::connection::ConnectionMonitor;
 use crate::kit::queue::Queue;
+use crate::kit::wait_timeout::WaitTimeout;
 use crate::participant::Participant;
 
 /// A lock, or a lease of a semaphore, as a part of an [`InterProcessMultiLock`].
@@ -80,36 +80,40 @@ impl LockMember {
         Ok(explanation.participants)
     }
 
-    async fn acquire(&self, how: How) -> Result<Option<Guard>, Error> {
-        match (&self.0, how) {
-            (Member::Queue(lock), How::ForEver) => lock.acquire().await.map(Some),
-            (Member::Queue(lock), How::Until(end)) => lock.acquire_timeout(left(end)).await,
-            (Member::Queue(lock), How::AtOnce) => lock.try_acquire().await,
-            (Member::Semaphore(lock), How::ForEver) => lock.acquire().await.map(Some),
-            (Member::Semaphore(lock), How::Until(end)) => lock.acquire_timeout(left(end)).await,
-            (Member::Semaphore(lock), How::AtOnce) => lock.try_acquire().await,
+    async fn acquire(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
+        match (&self.0, mode) {
+            (Member::Queue(lock), WaitMode::Forever) => lock.acquire().await.map(Some),
+            (Member::Queue(lock), WaitMode::Until(deadline)) => {
+                lock.acquire_timeout(time_until(deadline)).await
+            }
+            (Member::Queue(lock), WaitMode::NoWait) => lock.try_acquire().await,
+            (Member::Semaphore(lock), WaitMode::Forever) => lock.acquire().await.map(Some),
+            (Member::Semaphore(lock), WaitMode::Until(deadline)) => {
+                lock.acquire_timeout(time_until(deadline)).await
+            }
+            (Member::Semaphore(lock), WaitMode::NoWait) => lock.try_acquire().await,
         }
     }
 }
 
 /// How long each of the locks is waited for.
 #[derive(Clone, Copy, Debug)]
-enum How {
-    ForEver,
+enum WaitMode {
+    Forever,
     Until(Instant),
-    AtOnce,
+    NoWait,
 }
 
-fn left(end: Instant) -> Duration {
-    end.saturating_duration_since(Instant::now())
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 /// Releases what is not wanted without the rest: others must not find it in their way, nor our next attempt. Without a connection that
 /// is left to the background, because the time is up.
-async fn give_back(held: Guard) -> Result<(), Error> {
-    let connection = Connection::new(held.client());
-    let patience = Patience::of(Duration::ZERO);
-    match patience.limit(connection, held.release()).await {
+async fn release_partial(held: Guard) -> Result<(), Error> {
+    let connection = ConnectionMonitor::new(held.client());
+    let timeout = WaitTimeout::new(Duration::ZERO);
+    match timeout.run(connection, held.release()).await {
         Some(Err(error)) if !error.is_lost() => Err(error),
         _ => Ok(()),
     }
@@ -165,30 +169,30 @@ impl MultiLockBuilder {
     ///
     /// # Errors
     ///
-    /// [`BadMembers`](ErrorKind::BadMembers): there is no lock in it, or two on one path, or their clients see different roots.
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument): there is no lock in it, or two on one path, or their clients see different roots.
     pub fn build(self) -> Result<InterProcessMultiLock, Error> {
         let lock = InterProcessMultiLock {
             members: self.members.into(),
         };
-        let refused = |why| Err(Error::new(lock.paths(), ErrorKind::BadMembers(why)));
+        let invalid = |reason| Err(Error::new(lock.paths(), ErrorKind::InvalidArgument(reason)));
         let Some((first, others)) = lock.members.split_first() else {
-            return refused("a multi-lock needs a lock; add one to its builder");
+            return invalid("a multi-lock needs a lock; add one to its builder");
         };
         let root = first.queue().client.root();
         if others
             .iter()
             .any(|other| other.queue().client.root() != root)
         {
-            return refused(
+            return invalid(
                 "the clients of these locks see different roots; make them from one view",
             );
         }
-        for (at, member) in lock.members.iter().enumerate() {
-            if lock.members[..at]
+        for (index, member) in lock.members.iter().enumerate() {
+            if lock.members[..index]
                 .iter()
                 .any(|other| other.path() == member.path())
             {
-                return refused(
+                return invalid(
                     "two of these locks are on one path, and the second would wait for the first",
                 );
             }
@@ -230,13 +234,13 @@ impl InterProcessMultiLock {
     /// Safe: what was acquired is released, in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
         loop {
-            if let Some(guard) = self.each(How::ForEver).await? {
+            if let Some(guard) = self.acquire_all(WaitMode::Forever).await? {
                 return Ok(guard);
             }
         }
     }
 
-    /// As [`acquire`](Self::acquire), but waits for `limit` at most, for all of them together; `None` when the time is up, with none
+    /// As [`acquire`](Self::acquire), but waits for `timeout` at most, for all of them together; `None` when the time is up, with none
     /// held.
     ///
     /// # Errors
@@ -246,10 +250,11 @@ impl InterProcessMultiLock {
     /// # Cancellation
     ///
     /// As [`acquire`](Self::acquire).
-    pub async fn acquire_timeout(&self, limit: Duration) -> Result<Option<Guard>, Error> {
+    pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
         // A limit beyond what a clock can show is none.
-        let end = Instant::now().checked_add(limit);
-        self.each(end.map_or(How::ForEver, How::Until)).await
+        let deadline = Instant::now().checked_add(timeout);
+        self.acquire_all(deadline.map_or(WaitMode::Forever, WaitMode::Until))
+            .await
     }
 
     /// Acquires all locks if there is nobody to wait for; `None` otherwise.
@@ -262,20 +267,20 @@ impl InterProcessMultiLock {
     ///
     /// As [`acquire`](Self::acquire).
     pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        self.each(How::AtOnce).await
+        self.acquire_all(WaitMode::NoWait).await
     }
 
     /// Acquires each, in order. `None` if one was not granted, with all released; it begins again when one is lost meanwhile.
-    async fn each(&self, how: How) -> Result<Option<Guard>, Error> {
+    async fn acquire_all(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
         loop {
             let mut held = None::<Guard>;
             let mut lost = None;
             for member in &*self.members {
                 let next = match &held {
-                    None => member.acquire(how).await?,
+                    None => member.acquire(mode).await?,
                     Some(held) => tokio::select! {
                         biased;
-                        next = member.acquire(how) => next?,
+                        next = member.acquire(mode) => next?,
                         loss = held.lost() => {
                             lost = Some(loss);
                             break;
@@ -284,21 +289,21 @@ impl InterProcessMultiLock {
                 };
                 let Some(next) = next else {
                     if let Some(held) = held {
-                        give_back(held).await?;
+                        release_partial(held).await?;
                     }
                     return Ok(None);
                 };
                 held = Some(match held {
                     None => next,
-                    Some(held) => held.and(next, &self.paths()),
+                    Some(held) => held.merge(next, &self.paths()),
                 });
             }
             let Some(loss) = lost else {
                 return Ok(held);
             };
             drop(held);
-            let fails = |member: &LockMember| member.queue().fails_with_session;
-            if self.members.iter().any(fails) {
+            let fails_on_loss = |member: &LockMember| member.queue().fail_on_session_loss;
+            if self.members.iter().any(fails_on_loss) {
                 return Err(Error::lost(self.paths(), loss));
             }
         }

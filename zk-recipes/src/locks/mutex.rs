@@ -9,11 +9,11 @@ use super::owner::Owner;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::kit::names::LOCK_NAME;
-use crate::kit::order::{Contenders, Role};
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 
-fn mutexes(name: impl Into<String>) -> Contenders {
-    Contenders::of(Role::exclusive(name)).alone()
+fn mutex_rules(name: impl Into<String>) -> QueueRules {
+    QueueRules::new(Role::exclusive(name)).reject_other_recipes()
 }
 
 /// A mutex between processes: one at a time holds it, first come first served. Same nodes as Curator's
@@ -52,7 +52,7 @@ fn mutexes(name: impl Into<String>) -> Contenders {
 /// path either a selector leads or a mutex is held. All others have nodes of their own, for which a mutex does not wait: a
 /// [`LeaderLatch`](crate::LeaderLatch), an [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock), a
 /// [semaphore](crate::InterProcessSemaphoreV2) and the locks of kazoo. A mutex that finds one of them before its own fails with
-/// [`OtherRecipe`](crate::ErrorKind::OtherRecipe). Those that come later do not end what is held. They are refused themselves if they are of
+/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict). Those that come later do not end what is held. They are refused themselves if they are of
 /// this crate, except for semaphores, which do not look at the path itself; Java's and kazoo's are not, and hold beside the holder.
 ///
 /// # What a lost session means
@@ -60,7 +60,7 @@ fn mutexes(name: impl Into<String>) -> Contenders {
 /// | | holding | waiting |
 /// |---|---|---|
 /// | connection lost | guard `Suspended`: in doubt; [`run`](Guard::run) goes on while nobody else can hold | goes on waiting: the place in the queue lives with the session |
-/// | back, same session | the node is looked at, then `Held` again | nothing to do: the watches were restored |
+/// | back, same session | the node is looked at, then `GuardInner` again | nothing to do: the watches were restored |
 /// | session over | guard `Lost`, for good; `release` says so | queues again at the back, with the new session; or [fails](MutexBuilder::fail_on_session_loss) |
 /// | client closed | guard `Lost` | [`Closed`](crate::ErrorKind::Closed) |
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ queueing_lock!(InterProcessMutex);
 pub struct MutexBuilder {
     client: Client,
     path: String,
-    contenders: Contenders,
+    rules: QueueRules,
     options: QueueOptions,
 }
 
@@ -103,16 +103,16 @@ queueing_options!(MutexBuilder);
 impl MutexBuilder {
     /// Another name before the sequence number than Curator's `lock-`; children with other names are no contenders. With
     /// kazoo's `__lock__` a path can be shared with kazoo's `Lock`, and no longer with Curator; with kazoo's `ReadLock`, too, if the mutex
-    /// [respects](Self::respect) `__rlock__`.
+    /// [respects](Self::extra_lock_name) `__rlock__`.
     pub fn lock_name(mut self, name: impl Into<String>) -> Self {
-        self.contenders = mutexes(name);
+        self.rules = mutex_rules(name);
         self
     }
 
     /// Also waits for children whose names end in `name` and a sequence number. One way only: whoever made them, Curator for
-    /// one, may not wait for ours. Without this an acquire behind the locks of kazoo [fails](crate::ErrorKind::OtherRecipe). Call after [`lock_name`](Self::lock_name).
-    pub fn respect(mut self, name: impl Into<String>) -> Self {
-        self.contenders = self.contenders.and(Role::exclusive(name));
+    /// one, may not wait for ours. Without this an acquire behind the locks of kazoo [fails](crate::ErrorKind::RecipeConflict). Call after [`lock_name`](Self::lock_name).
+    pub fn extra_lock_name(mut self, name: impl Into<String>) -> Self {
+        self.rules = self.rules.with_role(Role::exclusive(name));
         self
     }
 
@@ -123,7 +123,7 @@ impl MutexBuilder {
     /// [`BadPath`](crate::ErrorKind::BadPath) and [`BadName`](crate::ErrorKind::BadName): the path, or the lock's name, is
     /// malformed; [`TooLarge`](crate::ErrorKind::TooLarge).
     pub fn build(self) -> Result<InterProcessMutex, Error> {
-        let queue = Queue::new(&self.client, &self.path, self.contenders, self.options)?;
+        let queue = Queue::new(&self.client, &self.path, self.rules, self.options)?;
         Ok(InterProcessMutex {
             lock: QueueLock::new(queue),
         })
@@ -145,7 +145,7 @@ impl InterProcessMutex {
         MutexBuilder {
             client: client.clone(),
             path: path.into_path().into_owned(),
-            contenders: mutexes(LOCK_NAME),
+            rules: mutex_rules(LOCK_NAME),
             options: QueueOptions::default(),
         }
     }

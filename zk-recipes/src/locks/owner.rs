@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use crate::guard::{Guard, Held};
+use crate::guard::{Guard, GuardInner};
 
-static NEXT: AtomicU64 = AtomicU64::new(1);
+static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Who acquires: equal owners share what one of them holds through one instance of a lock.
 ///
@@ -42,50 +42,50 @@ impl Owner {
         reason = "a default value that differs each time would surprise"
     )]
     pub fn new() -> Self {
-        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+        Self(NEXT_OWNER_ID.fetch_add(1, Ordering::Relaxed))
     }
 }
 
 /// What an owner holds of one lock.
 #[derive(Debug, Default)]
-pub(crate) struct OwnersHolds {
+pub(crate) struct OwnerState {
     /// Locked over an acquire, so that two tasks of one owner do not queue behind each other.
-    pub(crate) turn: tokio::sync::Mutex<()>,
-    pub(crate) exclusive: OwnersHold,
-    pub(crate) shared: OwnersHold,
+    pub(crate) acquire_lock: tokio::sync::Mutex<()>,
+    pub(crate) exclusive: OwnerHold,
+    pub(crate) shared: OwnerHold,
 }
 
 /// What an owner holds, for as long as it has guards. It can be read while the owner acquires something else.
 #[derive(Debug, Default)]
-pub(crate) struct OwnersHold(Mutex<Weak<Held>>);
+pub(crate) struct OwnerHold(Mutex<Weak<GuardInner>>);
 
-impl OwnersHold {
+impl OwnerHold {
     /// Another guard. In doubt it may still be held, and queueing behind the own node would last as long as the doubt.
-    pub(crate) fn again(&self) -> Option<Guard> {
-        let held = self.held().upgrade()?;
-        (!held.state().is_final()).then(|| Guard::new(held))
+    pub(crate) fn reenter(&self) -> Option<Guard> {
+        let inner = self.lock().upgrade()?;
+        (!inner.state().is_final()).then(|| Guard::new(inner))
     }
 
-    pub(crate) fn note(&self, guard: &Guard) {
-        *self.held() = guard.held_weakly();
+    pub(crate) fn set(&self, guard: &Guard) {
+        *self.lock() = guard.weak_inner();
     }
 
-    fn held(&self) -> MutexGuard<'_, Weak<Held>> {
+    fn lock(&self) -> MutexGuard<'_, Weak<GuardInner>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// What each owner holds of one lock.
 #[derive(Debug, Default)]
-pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnersHolds>>>);
+pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnerState>>>);
 
 impl Owners {
     /// What this owner holds. Owners that hold nothing, and for whom nothing is acquired, are forgotten on the way.
-    pub(crate) fn of(&self, owner: &Owner) -> Arc<OwnersHolds> {
+    pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
         let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        owners.retain(|_, holds| {
-            let sides = [&holds.exclusive, &holds.shared];
-            Arc::strong_count(holds) > 1 || sides.iter().any(|hold| hold.held().strong_count() > 0)
+        owners.retain(|_, state| {
+            let sides = [&state.exclusive, &state.shared];
+            Arc::strong_count(state) > 1 || sides.iter().any(|hold| hold.lock().strong_count() > 0)
         });
         Arc::clone(owners.entry(owner.0).or_default())
     }
@@ -96,18 +96,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_that_hold_nothing_are_forgotten() {
+    fn idle_owners_are_evicted() {
         let owners = Owners::default();
         let busy = Owner::new();
-        let acquiring = owners.of(&busy);
+        let acquiring = owners.state_of(&busy);
         for _ in 0..100 {
-            drop(owners.of(&Owner::new()));
+            drop(owners.state_of(&Owner::new()));
         }
         // The last of the hundred goes with the next call.
         assert_eq!(owners.0.lock().unwrap().len(), 2);
-        assert!(Arc::ptr_eq(&acquiring, &owners.of(&busy)));
+        assert!(Arc::ptr_eq(&acquiring, &owners.state_of(&busy)));
         drop(acquiring);
-        drop(owners.of(&Owner::new()));
+        drop(owners.state_of(&Owner::new()));
         assert_eq!(owners.0.lock().unwrap().len(), 1);
     }
 }

@@ -12,9 +12,9 @@ use super::lock::{QueueLock, queueing_lock, queueing_options};
 use super::owner::Owner;
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::campaign;
+use crate::kit::acquisition;
 use crate::kit::names::{READER_NAME, WRITER_NAME};
-use crate::kit::order::{Contenders, Role};
+use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 
 /// A lock between processes that many can hold for reading, or one for writing. First come first served: a reader waits for the
@@ -50,7 +50,7 @@ use crate::kit::queue::{Queue, QueueOptions};
 /// [fencing token](Guard::fencing_token).
 ///
 /// A reader cannot become a writer: two that tried would wait for each other. It has to release the lock first. An owner that
-/// tries is [told so](ErrorKind::HeldForReading); without an owner the lock does not know who asks, and a task that waits for the
+/// tries is [told so](ErrorKind::UpgradeWouldDeadlock); without an owner the lock does not know who asks, and a task that waits for the
 /// write lock while it holds the read lock waits for itself.
 ///
 /// # Fencing tokens
@@ -99,12 +99,12 @@ impl ReadWriteLockBuilder {
     /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`TooLarge`](ErrorKind::TooLarge).
     pub fn build(self) -> Result<InterProcessReadWriteLock, Error> {
         let side = |own: Role, other: Role| {
-            let contenders = Contenders::of(own).and(other).alone();
-            Queue::new(&self.client, &self.path, contenders, self.options.clone())
+            let rules = QueueRules::new(own).with_role(other).reject_other_recipes();
+            Queue::new(&self.client, &self.path, rules, self.options.clone())
         };
         let mut read = side(Role::shared(READER_NAME), Role::exclusive(WRITER_NAME))?;
         let write = side(Role::exclusive(WRITER_NAME), Role::shared(READER_NAME))?;
-        read.leaving = Arc::clone(&write.leaving);
+        read.pending_releases = Arc::clone(&write.pending_releases);
         let write = QueueLock::new(write);
         let read = QueueLock {
             queue: Arc::new(read),
@@ -163,7 +163,7 @@ impl InterProcessReadWriteLock {
     ///
     /// The lock is released then, if it is still held.
     ///
-    /// * [`NotTheWriter`](ErrorKind::NotTheWriter): this is no guard of the lock's other side, or one of a multi-lock, or another
+    /// * [`WriteLockNotHeld`](ErrorKind::WriteLockNotHeld): this is no guard of the lock's other side, or one of a multi-lock, or another
     ///   client acquired it;
     /// * [`Lost`](ErrorKind::Lost), [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request) if the server refuses a request.
     ///
@@ -172,18 +172,21 @@ impl InterProcessReadWriteLock {
     /// The lock is released, in the background.
     pub async fn downgrade(&self, writer: Guard) -> Result<Guard, Error> {
         let node = writer.path();
-        let contenders = &self.write.lock.queue.contenders;
+        let rules = &self.write.lock.queue.rules;
         let is_ours = node.parent().is_some_and(|parent| parent == self.path())
-            && contenders.is_own(node.name().unwrap_or_default())
+            && rules.has_own_role(node.name().unwrap_or_default())
             // The guard of a multi-lock has nodes of other locks, too, whose places say nothing here.
             && writer.holds().len() == 1;
         // The session first: when the client has another one, it does not hold any more what it held in the last.
         let session = self.write.lock.queue.client.session_id();
-        let is_anothers = session != writer.session_id() && writer.is_held();
-        if !is_ours || is_anothers {
-            return Err(Error::new(self.path().as_str(), ErrorKind::NotTheWriter));
+        let is_other_session = session != writer.session_id() && writer.is_held();
+        if !is_ours || is_other_session {
+            return Err(Error::new(
+                self.path().as_str(),
+                ErrorKind::WriteLockNotHeld,
+            ));
         }
-        let Some(reader) = self.read.share(&writer).await? else {
+        let Some(reader) = self.read.downgrade_from(&writer).await? else {
             return Ok(writer);
         };
         writer.release().await?;
@@ -203,31 +206,31 @@ impl ReadLock {
     ///
     /// As [`acquire`](Self::acquire).
     pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let holds = self.lock.owners.of(owner);
-        let _turn = holds.turn.lock().await;
-        if let Some(guard) = holds.shared.again() {
+        let state = self.lock.owners.state_of(owner);
+        let _acquire_guard = state.acquire_lock.lock().await;
+        if let Some(guard) = state.shared.reenter() {
             return Ok(guard);
         }
-        let guard = match holds.exclusive.again() {
-            Some(writer) => self.share(&writer).await?.unwrap_or(writer),
+        let guard = match state.exclusive.reenter() {
+            Some(writer) => self.downgrade_from(&writer).await?.unwrap_or(writer),
             None => self.acquire().await?,
         };
-        holds.shared.note(&guard);
+        state.shared.set(&guard);
         Ok(guard)
     }
 
     /// Whether `owner` holds the lock for reading through this instance, and is not in doubt about it.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
-        self.lock.is_held_by(owner, |holds| &holds.shared)
+        self.lock.is_held_by(owner, |state| &state.shared)
     }
 
     /// Another guard, for reading, of what `writer` holds; `None` where that is not possible.
-    async fn share(&self, writer: &Guard) -> Result<Option<Guard>, Error> {
+    async fn downgrade_from(&self, writer: &Guard) -> Result<Option<Guard>, Error> {
         let queue = &self.lock.queue;
         let held = &writer.holds()[0];
-        let shared = campaign::share(queue, held).await;
-        let shared = shared.map_err(|setback| Error::setback(queue.path(), setback))?;
-        Ok(shared.map(|hold| Guard::of(queue.path(), vec![hold])))
+        let downgraded = acquisition::downgrade(queue, held).await;
+        let downgraded = downgraded.map_err(|error| Error::from_attempt(queue.path(), error))?;
+        Ok(downgraded.map(|hold| Guard::from_holds(queue.path(), vec![hold])))
     }
 }
 
@@ -237,28 +240,28 @@ impl WriteLock {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); [`HeldForReading`](ErrorKind::HeldForReading) if the owner would wait for itself.
+    /// As [`acquire`](Self::acquire); [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock) if the owner would wait for itself.
     ///
     /// # Cancellation
     ///
     /// As [`acquire`](Self::acquire).
     pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let holds = self.lock.owners.of(owner);
-        let _turn = holds.turn.lock().await;
-        if let Some(guard) = holds.exclusive.again() {
+        let state = self.lock.owners.state_of(owner);
+        let _acquire_guard = state.acquire_lock.lock().await;
+        if let Some(guard) = state.exclusive.reenter() {
             return Ok(guard);
         }
-        if holds.shared.again().is_some() {
+        if state.shared.reenter().is_some() {
             let path = self.path().as_str();
-            return Err(Error::new(path, ErrorKind::HeldForReading));
+            return Err(Error::new(path, ErrorKind::UpgradeWouldDeadlock));
         }
         let guard = self.acquire().await?;
-        holds.exclusive.note(&guard);
+        state.exclusive.set(&guard);
         Ok(guard)
     }
 
     /// Whether `owner` holds the lock for writing through this instance, and is not in doubt about it.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
-        self.lock.is_held_by(owner, |holds| &holds.exclusive)
+        self.lock.is_held_by(owner, |state| &state.exclusive)
     }
 }

@@ -113,7 +113,7 @@ impl InterProcessSemaphoreV2 {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); [`BadLeases`](crate::ErrorKind::BadLeases) if there never are so many, or for none.
+    /// As [`acquire`](Self::acquire); [`InvalidLeaseCount`](crate::ErrorKind::InvalidLeaseCount) if there never are so many, or for none.
     ///
     /// # Cancellation
     ///
@@ -122,7 +122,7 @@ impl InterProcessSemaphoreV2 {
         self.lock.acquire_many(leases).await
     }
 
-    /// As [`acquire_many`](Self::acquire_many), but waits for `limit` at most; `None` when the time is up, with all of them returned.
+    /// As [`acquire_many`](Self::acquire_many), but waits for `timeout` at most; `None` when the time is up, with all of them returned.
     ///
     /// # Errors
     ///
@@ -134,9 +134,9 @@ impl InterProcessSemaphoreV2 {
     pub async fn acquire_many_timeout(
         &self,
         leases: u32,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Guard>, Error> {
-        self.lock.acquire_many_timeout(leases, limit).await
+        self.lock.acquire_many_timeout(leases, timeout).await
     }
 }
 

@@ -5,13 +5,13 @@ use std::task::{Context, Poll};
 
 use zk_client::{Client, IntoPath, ZPath};
 
-use super::persistent_node::checked;
+use super::persistent_node::validate_path;
 use crate::error::Error;
-use crate::kit::mirror::difference::Difference;
-use crate::kit::mirror::node::CachedNode;
-use crate::kit::mirror::tree::{Entry, Tree};
-use crate::kit::mirror::{CacheState, Mirror, MirrorWatcher, Scope};
-use crate::kit::series::{Series, stream};
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::tree_cache::diff::TreeDiff;
+use crate::kit::tree_cache::node::CachedNode;
+use crate::kit::tree_cache::tree::{Entry, Tree};
+use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
 /// The nodes below a path, in the memory of this process: a configuration, for example, or whatever is read more often than it changes.
 /// Reading it asks no server. It follows the server through lost connections and sessions.
@@ -25,7 +25,7 @@ use crate::kit::series::{Series, stream};
 ///
 /// client.create("/config/colour", "blue").with_parents().await?;
 /// let cache = CuratorCache::start(&client, "/config")?;
-/// cache.live().await?; // everything is there
+/// cache.wait_live().await?; // everything is there
 /// assert_eq!(cache.get("/config/colour").ok_or("no colour")?.data(), b"blue");
 ///
 /// let mut changes = cache.changes();
@@ -71,7 +71,7 @@ use crate::kit::series::{Series, stream};
 #[must_use = "a cache that is dropped ends"]
 #[doc(alias("NodeCache", "PathChildrenCache", "TreeCache", "CuratorCacheBridge"))]
 pub struct CuratorCache {
-    mirror: Mirror,
+    cache: TreeCache,
 }
 
 /// A [`CuratorCache`] being described. From [`CuratorCache::builder`].
@@ -80,8 +80,8 @@ pub struct CuratorCache {
 pub struct CuratorCacheBuilder {
     client: Client,
     path: String,
-    depth: usize,
-    has_data: bool,
+    max_depth: usize,
+    cache_data: bool,
 }
 
 impl CuratorCache {
@@ -104,19 +104,19 @@ impl CuratorCache {
         CuratorCacheBuilder {
             client: client.clone(),
             path: path.into_path().into_owned(),
-            depth: usize::MAX,
-            has_data: true,
+            max_depth: usize::MAX,
+            cache_data: true,
         }
     }
 
     /// The topmost node.
     pub fn path(&self) -> ZPath<'_> {
-        self.mirror.watcher().path().as_path()
+        self.cache.watcher().path().as_path()
     }
 
     /// Whether it is equal to the server, at this moment.
     pub fn state(&self) -> CacheState {
-        self.mirror.watcher().state()
+        self.cache.watcher().state()
     }
 
     /// Waits until everything is there: at the start, and after a lost connection.
@@ -130,8 +130,8 @@ impl CuratorCache {
     ///
     /// Safe.
     #[doc(alias("initialized", "start"))]
-    pub async fn live(&self) -> Result<(), Error> {
-        self.mirror.watcher().live().await
+    pub async fn wait_live(&self) -> Result<(), Error> {
+        self.cache.watcher().wait_live().await
     }
 
     /// Waits until the cache has every change that was made before this was called, by whatever client. It asks the server how far the
@@ -151,19 +151,19 @@ impl CuratorCache {
     ///
     /// # Errors
     ///
-    /// As [`live`](Self::live).
+    /// As [`wait_live`](Self::wait_live).
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn catch_up(&self) -> Result<(), Error> {
-        self.mirror.catch_up().await
+    pub async fn sync(&self) -> Result<(), Error> {
+        self.cache.sync().await
     }
 
     /// A node; `None` if there is none.
     pub fn get<'p>(&self, path: impl IntoPath<'p>) -> Option<CachedNode> {
         let path = path.into_path();
-        self.mirror.watcher().with(|tree| get(tree, &path))
+        self.cache.watcher().with_tree(|tree| get(tree, &path))
     }
 
     /// The children of a node, in the order of their names; none where there is no node. To look at many, take a
@@ -171,8 +171,8 @@ impl CuratorCache {
     #[doc(alias = "getCurrentChildren")]
     pub fn children<'p>(&self, path: impl IntoPath<'p>) -> Vec<CachedNode> {
         let path = path.into_path();
-        let watcher = self.mirror.watcher();
-        watcher.with(|tree| children(tree, &path).collect())
+        let watcher = self.cache.watcher();
+        watcher.with_tree(|tree| children(tree, &path).collect())
     }
 
     /// Everything as it is now. This copies nothing, and does not change any more: look at it for as long as you like, also when the
@@ -180,7 +180,7 @@ impl CuratorCache {
     #[doc(alias("stream", "getCurrentData"))]
     pub fn snapshot(&self) -> CacheSnapshot {
         CacheSnapshot {
-            tree: self.mirror.watcher().with(Tree::clone),
+            tree: self.cache.watcher().with_tree(Tree::clone),
         }
     }
 
@@ -190,18 +190,18 @@ impl CuratorCache {
     /// has the memory of the nodes as it was told of them last.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
-        let watcher = self.mirror.watcher().clone();
-        let follower = Follower {
+        let watcher = self.cache.watcher().clone();
+        let subscriber = Subscriber {
             seen: Tree::new(watcher.path().as_path()),
             watcher,
             is_live: false,
-            lapses: 0,
+            stale_count: 0,
             is_first: true,
         };
         CacheChanges {
-            items: Items {
+            items: ChangeBuffer {
                 ready: VecDeque::new(),
-                next: Series::new(Some(follower), |source| Box::pin(next_changes(source))),
+                next: Unfold::new(Some(subscriber), |source| Box::pin(next_changes(source))),
             },
         }
     }
@@ -217,18 +217,18 @@ impl CuratorCacheBuilder {
     /// So many levels below the path: with 1 the node there and its children.
     #[doc(alias = "PathChildrenCache")]
     pub fn max_depth(mut self, levels: usize) -> Self {
-        self.depth = levels;
+        self.max_depth = levels;
         self
     }
 
     /// Keeps the metadata of nodes, and not their data, which are read all the same.
     #[doc(alias("dataNotCached", "setCacheData"))]
     pub fn without_data(mut self) -> Self {
-        self.has_data = false;
+        self.cache_data = false;
         self
     }
 
-    /// Begins to read and to follow the nodes. Returns at once; [`live`](CuratorCache::live) waits until everything is there.
+    /// Begins to read and to follow the nodes. Returns at once; [`wait_live`](CuratorCache::wait_live) waits until everything is there.
     ///
     /// # Errors
     ///
@@ -238,14 +238,14 @@ impl CuratorCacheBuilder {
     ///
     /// Outside of a tokio runtime with a timer.
     pub fn start(self) -> Result<CuratorCache, Error> {
-        let scope = Scope {
-            path: checked(&self.path)?,
-            depth: self.depth,
-            has_data: self.has_data,
-            keeps_replaced: false,
+        let scope = CacheScope {
+            path: validate_path(&self.path)?,
+            max_depth: self.max_depth,
+            cache_data: self.cache_data,
+            keep_replaced: false,
         };
         Ok(CuratorCache {
-            mirror: Mirror::start(&self.client, scope),
+            cache: TreeCache::start(&self.client, scope),
         })
     }
 }
@@ -256,7 +256,7 @@ fn get(tree: &Tree, path: &str) -> Option<CachedNode> {
 }
 
 fn children<'t>(tree: &'t Tree, path: &str) -> impl Iterator<Item = CachedNode> + use<'t> {
-    let dir = tree.get(path).and_then(|entry| entry.below.as_ref());
+    let dir = tree.get(path).and_then(|entry| entry.children.as_ref());
     dir.into_iter().flat_map(|dir| {
         let node = |entry: &Entry| CachedNode::new(&dir.prefix, &entry.record);
         dir.entries().map(node)
@@ -332,7 +332,7 @@ pub enum CacheChange {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct CacheChanges {
-    items: Items,
+    items: ChangeBuffer,
 }
 
 stream! {
@@ -341,12 +341,12 @@ stream! {
 }
 
 #[derive(Debug)]
-struct Items {
+struct ChangeBuffer {
     ready: VecDeque<CacheChange>,
-    next: Series<Option<Follower>, Result<VecDeque<CacheChange>, Error>>,
+    next: Unfold<Option<Subscriber>, Result<VecDeque<CacheChange>, Error>>,
 }
 
-impl Items {
+impl ChangeBuffer {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<CacheChange, Error>>> {
         loop {
             if let Some(change) = self.ready.pop_front() {
@@ -363,44 +363,45 @@ impl Items {
 
 /// What the reader of a stream was told.
 #[derive(Debug)]
-struct Follower {
-    watcher: MirrorWatcher,
+struct Subscriber {
+    watcher: TreeCacheWatcher,
     seen: Tree,
     is_live: bool,
-    lapses: u64,
+    stale_count: u64,
     is_first: bool,
 }
 
 async fn next_changes(
-    follower: Option<Follower>,
-) -> Option<(Result<VecDeque<CacheChange>, Error>, Option<Follower>)> {
-    let mut follower = follower?;
-    if !std::mem::take(&mut follower.is_first) && !follower.watcher.changed().await {
-        let closed = follower.watcher.client_closed()?;
+    subscriber: Option<Subscriber>,
+) -> Option<(Result<VecDeque<CacheChange>, Error>, Option<Subscriber>)> {
+    let mut subscriber = subscriber?;
+    if !std::mem::take(&mut subscriber.is_first) && !subscriber.watcher.changed().await {
+        let closed = subscriber.watcher.error_if_client_closed()?;
         return Some((Err(closed), None));
     }
-    let changes = follower.catch_up();
-    Some((Ok(changes), Some(follower)))
+    let changes = subscriber.collect_changes();
+    Some((Ok(changes), Some(subscriber)))
 }
 
-impl Follower {
-    fn catch_up(&mut self) -> VecDeque<CacheChange> {
-        let look = self.watcher.look();
+impl Subscriber {
+    fn collect_changes(&mut self) -> VecDeque<CacheChange> {
+        let snapshot = self.watcher.snapshot();
         let mut changes = VecDeque::new();
-        if self.is_live && (!look.is_live || look.lapses != self.lapses) {
+        if self.is_live && (!snapshot.is_live || snapshot.stale_count != self.stale_count) {
             changes.push_back(CacheChange::Stale);
             self.is_live = false;
         }
-        let Difference { deleted, set } = Difference::between(&self.seen, &look.tree);
+        let TreeDiff { deleted, upserted } = TreeDiff::between(&self.seen, &snapshot.tree);
         changes.extend(deleted.into_iter().map(CacheChange::Deleted));
-        changes.extend(set.into_iter().map(|(old, new)| match old {
+        changes.extend(upserted.into_iter().map(|(old, new)| match old {
             Some(old) => CacheChange::Changed { old, new },
             None => CacheChange::Created(new),
         }));
-        if look.is_live && !self.is_live {
+        if snapshot.is_live && !self.is_live {
             changes.push_back(CacheChange::Live);
         }
-        (self.is_live, self.lapses, self.seen) = (look.is_live, look.lapses, look.tree);
+        (self.is_live, self.stale_count, self.seen) =
+            (snapshot.is_live, snapshot.stale_count, snapshot.tree);
         changes
     }
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use zk_client::{Client, IntoData, IntoPath, NodeData, SessionId, ZPath, ZPathBuf};
 
-use super::persistent_node::{PresenceChanges, checked, named};
+use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
 use crate::error::Error;
-use crate::kit::listing::{Difference, Listing, read};
-use crate::kit::presence::{Kind, Presence, PresenceState};
-use crate::kit::series::{Series, stream};
-use crate::kit::views::{asking, patient};
+use crate::kit::children::{ChildrenCache, ChildrenDiff, read_children};
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::kit::stream::{Unfold, stream};
 
 /// The members of a group, seen by somebody who need not be one: the live workers of a service, for example.
 ///
@@ -69,7 +69,7 @@ impl Group {
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
             client: client.clone(),
-            path: checked(&path.into_path())?,
+            path: validate_path(&path.into_path())?,
         })
     }
 
@@ -89,8 +89,8 @@ impl Group {
     /// Safe.
     #[doc(alias = "getCurrentMembers")]
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        let children = read(&asking(&self.client), self.path()).await;
-        let children = children.map_err(|error| Error::failed(&self.path, error))?;
+        let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
+        let children = children.map_err(|error| Error::from_client(&self.path, error))?;
         Ok(children
             .iter()
             .map(|(id, node)| Member::new(id, node))
@@ -100,9 +100,9 @@ impl Group {
     /// Follows the group: a stream of one's own that yields all who are there first, and then who joins and leaves, through lost
     /// connections and sessions. Changes that follow each other quickly are told as one; a member that is restarted does not leave.
     pub fn changes(&self) -> GroupChanges {
-        let listing = Listing::new(patient(&self.client), self.path.clone());
+        let cache = ChildrenCache::new(with_unlimited_retry(&self.client), self.path.clone());
         GroupChanges {
-            items: Series::new(Some(listing), |source| Box::pin(next_change(source))),
+            items: Unfold::new(Some(cache), |source| Box::pin(next_change(source))),
         }
     }
 }
@@ -122,19 +122,19 @@ pub struct GroupChange {
 }
 
 impl GroupChange {
-    fn new(difference: Difference, listing: &Listing) -> Self {
-        let members: Vec<_> = listing
-            .known()
+    fn new(diff: ChildrenDiff, cache: &ChildrenCache) -> Self {
+        let members: Vec<_> = cache
+            .cached()
             .map(|(id, node)| Member::new(id, node))
             .collect();
-        let named = |names: &[String]| {
-            let named = members.iter().filter(|member| names.contains(&member.id));
-            named.cloned().collect()
+        let select = |names: &[String]| {
+            let selected = members.iter().filter(|member| names.contains(&member.id));
+            selected.cloned().collect()
         };
         Self {
-            joined: named(&difference.added),
-            changed: named(&difference.changed),
-            left: difference
+            joined: select(&diff.added),
+            changed: select(&diff.changed),
+            left: diff
                 .removed
                 .iter()
                 .map(|(id, node)| Member::new(id, node))
@@ -148,7 +148,7 @@ impl GroupChange {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct GroupChanges {
-    items: Series<Option<Listing>, Result<GroupChange, Error>>,
+    items: Unfold<Option<ChildrenCache>, Result<GroupChange, Error>>,
 }
 
 stream! {
@@ -157,12 +157,12 @@ stream! {
 }
 
 async fn next_change(
-    listing: Option<Listing>,
-) -> Option<(Result<GroupChange, Error>, Option<Listing>)> {
-    let mut listing = listing?;
-    Some(match listing.next().await {
-        Ok(difference) => (Ok(GroupChange::new(difference, &listing)), Some(listing)),
-        Err(setback) => (Err(Error::setback(listing.path(), setback)), None),
+    cache: Option<ChildrenCache>,
+) -> Option<(Result<GroupChange, Error>, Option<ChildrenCache>)> {
+    let mut cache = cache?;
+    Some(match cache.next().await {
+        Ok(diff) => (Ok(GroupChange::new(diff, &cache)), Some(cache)),
+        Err(error) => (Err(Error::from_attempt(cache.path(), error)), None),
     })
 }
 
@@ -176,7 +176,7 @@ async fn next_change(
 /// use zk_recipes::GroupMember;
 ///
 /// let ada = GroupMember::join(&client, "/workers", "ada", client.default_data())?;
-/// ada.present().await?;
+/// ada.wait_created().await?;
 /// for member in ada.group().members().await? {
 ///     println!("{} is there", member.id);
 /// }
@@ -192,11 +192,11 @@ async fn next_change(
 #[must_use = "a member that is dropped leaves at once"]
 pub struct GroupMember {
     group: Group,
-    presence: Presence,
+    node: ManagedNode,
 }
 
 impl GroupMember {
-    /// Joins the group, with data for the others, and stays in it from now on. Returns at once; [`present`](Self::present) waits until
+    /// Joins the group, with data for the others, and stays in it from now on. Returns at once; [`wait_created`](Self::wait_created) waits until
     /// others can see it.
     ///
     /// # Errors
@@ -214,9 +214,9 @@ impl GroupMember {
         data: impl IntoData,
     ) -> Result<Self, Error> {
         let group = Group::new(client, path)?;
-        let node = named(group.path(), id)?;
-        let presence = Presence::start(client, node, Kind::Ephemeral, data.into_data());
-        Ok(Self { group, presence })
+        let node_path = validate_child_path(group.path(), id)?;
+        let node = ManagedNode::start(client, node_path, NodeKind::Ephemeral, data.into_data());
+        Ok(Self { group, node })
     }
 
     /// The group, with its other members.
@@ -226,37 +226,37 @@ impl GroupMember {
 
     /// The name of this member.
     pub fn id(&self) -> &str {
-        self.presence.path().name().unwrap_or_default()
+        self.node.path().name().unwrap_or_default()
     }
 
     /// Whether others can see it.
-    pub fn state(&self) -> PresenceState {
-        self.presence.watcher().state()
+    pub fn state(&self) -> NodeState {
+        self.node.watcher().state()
     }
 
     /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> PresenceChanges {
-        PresenceChanges::new(self.presence.watcher())
+    pub fn state_changes(&self) -> NodeStateChanges {
+        NodeStateChanges::new(self.node.watcher())
     }
 
     /// Waits until others can see it.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::present`](crate::PersistentNode::present).
+    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn present(&self) -> Result<(), Error> {
-        self.presence.present().await
+    pub async fn wait_created(&self) -> Result<(), Error> {
+        self.node.wait_created().await
     }
 
     /// Tells the others something else, and waits until they can see it.
     ///
     /// # Errors
     ///
-    /// As [`present`](Self::present).
+    /// As [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
@@ -264,7 +264,7 @@ impl GroupMember {
     /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "setThisData")]
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.presence.set_data(data.into_data()).await
+        self.node.set_data(data.into_data()).await
     }
 
     /// Leaves the group, and waits until that is done.
@@ -278,6 +278,6 @@ impl GroupMember {
     /// Safe: it leaves in the background.
     #[doc(alias = "close")]
     pub async fn leave(self) -> Result<(), Error> {
-        self.presence.close().await
+        self.node.close().await
     }
 }

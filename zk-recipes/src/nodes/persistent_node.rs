@@ -3,9 +3,9 @@
 use zk_client::{Client, IntoData, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::listing::child;
-use crate::kit::presence::{Kind, Presence, PresenceState, PresenceWatcher};
-use crate::kit::series::{Series, stream};
+use crate::kit::children::child_path;
+use crate::kit::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
+use crate::kit::stream::{Unfold, stream};
 
 /// A node that is there for as long as this process wants it, such as the entry of a service in a list of live ones. It is made again
 /// after a lost session, and when somebody deletes it.
@@ -18,7 +18,7 @@ use crate::kit::series::{Series, stream};
 /// use zk_recipes::PersistentNode;
 ///
 /// let entry = PersistentNode::start(&client, "/services/web/ada", "10.0.0.7:8080")?;
-/// entry.present().await?;
+/// entry.wait_created().await?;
 /// server.expire_session(client.session_id());
 /// # let others = zk_client::Client::connect(server.connect_string()).await?;
 /// # let mut states = entry.state_changes();
@@ -50,7 +50,7 @@ use crate::kit::series::{Series, stream};
 #[must_use = "a node that nobody keeps is deleted at once"]
 #[doc(alias = "PersistentEphemeralNode")]
 pub struct PersistentNode {
-    presence: Presence,
+    node: ManagedNode,
 }
 
 /// A [`PersistentNode`] being described. From [`PersistentNode::builder`].
@@ -60,11 +60,11 @@ pub struct PersistentNodeBuilder {
     client: Client,
     path: String,
     data: Option<bytes::Bytes>,
-    kind: Kind,
+    kind: NodeKind,
 }
 
 impl PersistentNode {
-    /// Keeps an ephemeral node with these data from now on. Returns at once; [`present`](Self::present) waits for the node.
+    /// Keeps an ephemeral node with these data from now on. Returns at once; [`wait_created`](Self::wait_created) waits for the node.
     ///
     /// # Errors
     ///
@@ -87,26 +87,26 @@ impl PersistentNode {
             client: client.clone(),
             path: path.into_path().into_owned(),
             data: None,
-            kind: Kind::Ephemeral,
+            kind: NodeKind::Ephemeral,
         }
     }
 
     /// The node's path.
     #[doc(alias = "getActualPath")]
     pub fn path(&self) -> ZPath<'_> {
-        self.presence.path().as_path()
+        self.node.path().as_path()
     }
 
     /// Whether the node is there.
-    pub fn state(&self) -> PresenceState {
-        self.presence.watcher().state()
+    pub fn state(&self) -> NodeState {
+        self.node.watcher().state()
     }
 
     /// Follows the state: a stream of one's own, which yields the present one first. A node that was made again is another state, so
     /// that no loss goes by unseen.
     #[doc(alias("PersistentNodeListener", "nodeCreated"))]
-    pub fn state_changes(&self) -> PresenceChanges {
-        PresenceChanges::new(self.presence.watcher())
+    pub fn state_changes(&self) -> NodeStateChanges {
+        NodeStateChanges::new(self.node.watcher())
     }
 
     /// Waits until the node is there.
@@ -116,15 +116,15 @@ impl PersistentNode {
     /// The node is tried again all the same, except in the last case.
     ///
     /// * [`Request`](ErrorKind::Request): a server refuses it.
-    /// * [`InTheWay`](ErrorKind::InTheWay): a node of another kind has its path.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): a node of another kind has its path.
     /// * [`Closed`](ErrorKind::Closed).
     ///
     /// # Cancellation
     ///
     /// Safe.
     #[doc(alias = "waitForInitialCreate")]
-    pub async fn present(&self) -> Result<(), Error> {
-        self.presence.present().await
+    pub async fn wait_created(&self) -> Result<(), Error> {
+        self.node.wait_created().await
     }
 
     /// Writes other data into the node, in place, and waits until they are there. A node that is made again has them, too; after an
@@ -132,14 +132,14 @@ impl PersistentNode {
     ///
     /// # Errors
     ///
-    /// As [`present`](Self::present).
+    /// As [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
     /// The data are still written. A failure becomes a
     /// [background error](Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.presence.set_data(data.into_data()).await
+        self.node.set_data(data.into_data()).await
     }
 
     /// Deletes the node, and waits until it is gone, or its session is.
@@ -153,7 +153,7 @@ impl PersistentNode {
     /// Safe: the node is deleted in the background. A failure becomes a
     /// [background error](Client::background_errors).
     pub async fn close(self) -> Result<(), Error> {
-        self.presence.close().await
+        self.node.close().await
     }
 }
 
@@ -167,7 +167,7 @@ impl PersistentNodeBuilder {
     /// A node that outlives the session: it is there until it is [closed](PersistentNode::close) or dropped, or for good if this
     /// process ends without that.
     pub fn persistent(mut self) -> Self {
-        self.kind = Kind::Persistent;
+        self.kind = NodeKind::Persistent;
         self
     }
 
@@ -181,54 +181,54 @@ impl PersistentNodeBuilder {
     ///
     /// As [`PersistentNode::start`].
     pub fn start(self) -> Result<PersistentNode, Error> {
-        let path = checked(&self.path)?;
+        let path = validate_path(&self.path)?;
         let data = self.data.unwrap_or_else(|| self.client.default_data());
         Ok(PersistentNode {
-            presence: Presence::start(&self.client, path, self.kind, data),
+            node: ManagedNode::start(&self.client, path, self.kind, data),
         })
     }
 }
 
 /// A path that a node can have.
-pub(crate) fn checked(path: &str) -> Result<ZPathBuf, Error> {
+pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
 }
 
 /// The path of a node that users name, below another one.
-pub(crate) fn named(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
+pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
     if name.contains('/') {
         let kind = ErrorKind::BadName(name.to_owned());
         return Err(Error::new(parent.as_str(), kind));
     }
-    checked(&child(parent, name))
+    validate_path(&child_path(parent, name))
 }
 
-/// The states of a node that is kept: the present one, then each that follows, up to [`Closed`](PresenceState::Closed). States that are
+/// The states of a node that is kept: the present one, then each that follows, up to [`Closed`](NodeState::Closed). States that are
 /// over before the next one is asked for are left out.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
-pub struct PresenceChanges {
-    items: Series<(PresenceWatcher, Option<PresenceState>), PresenceState>,
+pub struct NodeStateChanges {
+    items: Unfold<(ManagedNodeWatcher, Option<NodeState>), NodeState>,
 }
 
 stream! {
     /// The next state; `None` after the last.
-    PresenceChanges, PresenceState
+    NodeStateChanges, NodeState
 }
 
-impl PresenceChanges {
-    pub(crate) fn new(watcher: &PresenceWatcher) -> Self {
+impl NodeStateChanges {
+    pub(crate) fn new(watcher: &ManagedNodeWatcher) -> Self {
         let source = (watcher.clone(), None);
         Self {
-            items: Series::new(source, |source| Box::pin(next_state(source))),
+            items: Unfold::new(source, |source| Box::pin(next_state(source))),
         }
     }
 }
 
 async fn next_state(
-    (watcher, last): (PresenceWatcher, Option<PresenceState>),
-) -> Option<(PresenceState, (PresenceWatcher, Option<PresenceState>))> {
-    if last == Some(PresenceState::Closed) {
+    (watcher, last): (ManagedNodeWatcher, Option<NodeState>),
+) -> Option<(NodeState, (ManagedNodeWatcher, Option<NodeState>))> {
+    if last == Some(NodeState::Closed) {
         return None;
     }
     let state = watcher.next_state(last.as_ref()).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::persistent_node::{PresenceChanges, checked};
+use super::persistent_node::{NodeStateChanges, validate_path};
 use crate::error::Error;
-use crate::kit::presence::{Kind, Presence, PresenceState};
+use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 
 /// A node that stays when the session is lost, and that a server deletes some time after its process has ended. Unlike an ephemeral
 /// one it can have children.
@@ -20,7 +20,7 @@ use crate::kit::presence::{Kind, Presence, PresenceState};
 /// use zk_recipes::PersistentTtlNode;
 ///
 /// let cart = PersistentTtlNode::start(&client, "/carts/7", "", Duration::from_secs(600))?;
-/// cart.present().await?;
+/// cart.wait_created().await?;
 /// client.create("/carts/7/book", "1").await?;
 /// # Ok(()) }
 /// ```
@@ -29,20 +29,20 @@ use crate::kit::presence::{Kind, Presence, PresenceState};
 /// last write the server deletes that child, and then the node. It looks for such nodes once a minute, unless it is told otherwise.
 /// Other children keep the node for as long as they are there.
 ///
-/// Servers take such nodes only if `extendedTypesEnabled` is set. Otherwise [`present`](Self::present) says that they refuse it.
+/// Servers take such nodes only if `extendedTypesEnabled` is set. Otherwise [`wait_created`](Self::wait_created) says that they refuse it.
 #[derive(Debug)]
 #[must_use = "a node that nobody keeps is deleted some time later"]
 pub struct PersistentTtlNode {
-    presence: Presence,
+    node: ManagedNode,
 }
 
 impl PersistentTtlNode {
-    /// Keeps a node with this time to live from now on. Returns at once; [`present`](Self::present) waits for the node.
+    /// Keeps a node with this time to live from now on. Returns at once; [`wait_created`](Self::wait_created) waits for the node.
     ///
     /// # Errors
     ///
     /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed. A time to live that servers do not know (they know 1 ms to
-    /// 2^40 - 1 ms) is an error of [`present`](Self::present).
+    /// 2^40 - 1 ms) is an error of [`wait_created`](Self::wait_created).
     ///
     /// # Panics
     ///
@@ -53,52 +53,52 @@ impl PersistentTtlNode {
         data: impl IntoData,
         ttl: Duration,
     ) -> Result<Self, Error> {
-        let path = checked(&path.into_path())?;
+        let path = validate_path(&path.into_path())?;
         Ok(Self {
-            presence: Presence::start(client, path, Kind::Ttl(ttl), data.into_data()),
+            node: ManagedNode::start(client, path, NodeKind::Ttl(ttl), data.into_data()),
         })
     }
 
     /// The node's path.
     pub fn path(&self) -> ZPath<'_> {
-        self.presence.path().as_path()
+        self.node.path().as_path()
     }
 
     /// Whether the node is there.
-    pub fn state(&self) -> PresenceState {
-        self.presence.watcher().state()
+    pub fn state(&self) -> NodeState {
+        self.node.watcher().state()
     }
 
     /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> PresenceChanges {
-        PresenceChanges::new(self.presence.watcher())
+    pub fn state_changes(&self) -> NodeStateChanges {
+        NodeStateChanges::new(self.node.watcher())
     }
 
     /// Waits until the node is there.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::present`](crate::PersistentNode::present).
+    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
     /// Safe.
     #[doc(alias = "waitForInitialCreate")]
-    pub async fn present(&self) -> Result<(), Error> {
-        self.presence.present().await
+    pub async fn wait_created(&self) -> Result<(), Error> {
+        self.node.wait_created().await
     }
 
     /// Writes other data into the node, in place, and waits until they are there.
     ///
     /// # Errors
     ///
-    /// As [`present`](Self::present).
+    /// As [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
     /// The data are still written. A failure becomes a
     /// [background error](zk_client::Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.presence.set_data(data.into_data()).await
+        self.node.set_data(data.into_data()).await
     }
 }

@@ -6,10 +6,10 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use zk_client::{Client, IntoPath, WatchedEvent, ZPath};
 
-use super::persistent_node::checked;
+use super::persistent_node::validate_path;
 use crate::error::Error;
-use crate::kit::lasting_watch::{BUFFER, LastingWatch, Scope};
-use crate::kit::views::patient;
+use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
 
 /// Tells of each change of a node, or of all nodes below a path, for as long as it lives: a stream of events. The watch is set again on
 /// each connection and in each session.
@@ -43,14 +43,14 @@ use crate::kit::views::patient;
 ///
 /// There need not be a node at the path; it may be deleted and made again. Nodes that the client may not read are not told of. An
 /// error is the last item: the client was closed, or a server does not take the watch. There is never an
-/// [`End`](zk_client::EventKind::End).
+/// [`Closed`](zk_client::EventKind::Closed).
 ///
 /// Several watchers of one client may have the same path. Dropping one removes its watch, and leaves the others theirs. A watcher that
 /// nobody reads holds nothing up, and keeps a limited number of events.
 #[derive(Debug)]
 #[must_use = "a watcher that is dropped removes its watch"]
 pub struct PersistentWatcher {
-    watch: LastingWatch,
+    watch: ManagedWatch,
 }
 
 /// A [`PersistentWatcher`] being described. From [`PersistentWatcher::builder`].
@@ -83,7 +83,7 @@ impl PersistentWatcher {
             client: client.clone(),
             path: path.into_path().into_owned(),
             recursive: false,
-            buffer: BUFFER,
+            buffer: DEFAULT_BUFFER_EVENTS,
         }
     }
 
@@ -107,7 +107,7 @@ impl Stream for PersistentWatcher {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.watch.poll_next(cx).map(|event| {
-            event.map(|event| event.map_err(|setback| Error::setback(self.watch.path(), setback)))
+            event.map(|event| event.map_err(|error| Error::from_attempt(self.watch.path(), error)))
         })
     }
 }
@@ -142,15 +142,15 @@ impl PersistentWatcherBuilder {
     ///
     /// Safe: no watch is left behind.
     pub async fn start(self) -> Result<PersistentWatcher, Error> {
-        let scope = Scope {
-            path: checked(&self.path)?,
+        let scope = WatchScope {
+            path: validate_path(&self.path)?,
             recursive: self.recursive,
             buffer: self.buffer,
         };
-        let watch = LastingWatch::start(patient(&self.client), scope).await;
+        let watch = ManagedWatch::start(with_unlimited_retry(&self.client), scope).await;
         match watch {
             Ok(watch) => Ok(PersistentWatcher { watch }),
-            Err(setback) => Err(Error::setback(&self.path, setback)),
+            Err(error) => Err(Error::from_attempt(&self.path, error)),
         }
     }
 }

@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use zk_client::protected::random_id;
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::nodes::{Key, Nodes};
-use super::record::{LONGEST, Record, TransactionDecision, Vote};
-use super::rules::Wish;
+use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
+use super::rules::Event;
+use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
-use crate::kit::listing::read;
-use crate::kit::until;
+use crate::kit::children::read_children;
+use crate::kit::wait_until;
 
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Lets several services make their changes together, or not at all: two-phase commit.
 ///
@@ -33,7 +33,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// #         while let Some(Ok(task)) = participant.next().await {
 /// #             match task {
 /// #                 TransactionTask::Vote(vote) => vote.yes().await.unwrap(),
-/// #                 TransactionTask::Apply(decided) => decided.applied().await.unwrap(),
+/// #                 TransactionTask::Apply(decided) => decided.wait_applied().await.unwrap(),
 /// #             }
 /// #         }
 /// #     });
@@ -55,7 +55,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// ```
 ///
 /// The participants are told the decision, whatever becomes of the coordinator; see
-/// [`TransactionParticipant`](crate::TransactionParticipant) for what they have to do. After a restart [`open`](Self::open) has all
+/// [`TransactionParticipant`](crate::TransactionParticipant) for what they have to do. After a restart [`unfinished`](Self::unfinished) has all
 /// transactions that were not [finished](Transaction::finish), decided or not.
 ///
 /// A path is for one coordinating process at a time: let replicas elect a leader, or give each a path of its own. The latest one counts, and an
@@ -66,32 +66,32 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
-    nodes: Nodes,
+    store: TransactionStore,
     term: Term,
 }
 
-/// See [`Nodes::take_over`]. `None` before the first question, and when somebody has deleted the list.
+/// See [`TransactionStore::start_term`]. `None` before the first question, and when somebody has deleted the list.
 type Term = Arc<Mutex<Option<i32>>>;
 
 /// A transaction being described. From [`TransactionCoordinator::begin`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing begins before start()"]
 pub struct TransactionBuilder {
-    nodes: Nodes,
+    store: TransactionStore,
     term: Term,
     id: String,
-    limit: Duration,
+    timeout: Duration,
     participants: Vec<(String, Bytes)>,
 }
 
 /// A transaction, as its coordinator has it. Dropping it changes nothing.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    nodes: Nodes,
-    key: Key,
+    store: TransactionStore,
+    key: TransactionKey,
     participants: Vec<String>,
     /// When the time limit is over; `None` beyond what a clock can show.
-    end: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl TransactionCoordinator {
@@ -102,24 +102,24 @@ impl TransactionCoordinator {
     /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
-            nodes: Nodes::new(client, &path.into_path())?,
+            store: TransactionStore::new(client, &path.into_path())?,
             term: Term::default(),
         })
     }
 
     /// The path.
     pub fn path(&self) -> ZPath<'_> {
-        self.nodes.path()
+        self.store.path()
     }
 
     /// Describes a transaction. The id is the caller's, the number of an order for example, so that it can be found after a restart. Each
     /// transaction needs a new one.
     pub fn begin(&self, id: &str) -> TransactionBuilder {
         TransactionBuilder {
-            nodes: self.nodes.clone(),
+            store: self.store.clone(),
             term: Arc::clone(&self.term),
             id: id.to_owned(),
-            limit: TIME_LIMIT,
+            timeout: DEFAULT_TIMEOUT,
             participants: Vec::new(),
         }
     }
@@ -129,17 +129,17 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     ///
-    /// [`NotATransaction`](ErrorKind::NotATransaction): the node holds something else; [`Closed`](ErrorKind::Closed);
+    /// [`InvalidTransaction`](ErrorKind::InvalidTransaction): the node holds something else; [`Closed`](ErrorKind::Closed);
     /// [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
     ///
     /// Safe.
     pub async fn resume(&self, id: &str) -> Result<Option<Transaction>, Error> {
-        self.nodes.check_name(id)?;
-        term(&self.nodes, &self.term).await?;
-        let read = self.nodes.read(id).await?;
-        Ok(read.map(|(record, _)| Transaction::new(&self.nodes, id, &record)))
+        self.store.check_name(id)?;
+        term(&self.store, &self.term).await?;
+        let read = self.store.read(id).await?;
+        Ok(read.map(|(record, _)| Transaction::new(&self.store, id, &record)))
     }
 
     /// All transactions that are not finished, by id: after a restart those to go on with. Waits for as long as there is no connection.
@@ -151,28 +151,28 @@ impl TransactionCoordinator {
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn open(&self) -> Result<Vec<Transaction>, Error> {
-        term(&self.nodes, &self.term).await?;
-        let records = self.nodes.records();
-        let nodes = read(&self.nodes.client, records.as_path()).await;
-        let nodes = nodes.map_err(|error| Error::failed(&records, error))?;
-        let transactions = nodes.iter().map(|(id, node)| {
-            let record = self.nodes.parse(id, &node.data)?;
-            Ok(Transaction::new(&self.nodes, id, &record))
+    pub async fn unfinished(&self) -> Result<Vec<Transaction>, Error> {
+        term(&self.store, &self.term).await?;
+        let records_path = self.store.records_path();
+        let children = read_children(&self.store.client, records_path.as_path()).await;
+        let children = children.map_err(|error| Error::from_client(&records_path, error))?;
+        let transactions = children.iter().map(|(id, node)| {
+            let record = self.store.parse(id, &node.data)?;
+            Ok(Transaction::new(&self.store, id, &record))
         });
         transactions.collect()
     }
 }
 
 /// The term of this coordinator, which begins with the first question.
-async fn term(nodes: &Nodes, term: &Term) -> Result<i32, Error> {
+async fn term(store: &TransactionStore, term: &Term) -> Result<i32, Error> {
     let mut term = term.lock().await;
     if let Some(term) = *term {
         return Ok(term);
     }
-    let taken = nodes.take_over().await?;
-    *term = Some(taken);
-    Ok(taken)
+    let new_term = store.start_term().await?;
+    *term = Some(new_term);
+    Ok(new_term)
 }
 
 impl TransactionBuilder {
@@ -184,8 +184,8 @@ impl TransactionBuilder {
 
     /// How long the participants have to vote: 30 seconds if nothing is said. Each process counts it from when it first sees the
     /// transaction.
-    pub fn time_limit(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -194,8 +194,8 @@ impl TransactionBuilder {
     /// # Errors
     ///
     /// * [`TransactionExists`](ErrorKind::TransactionExists): one with this id is not finished yet.
-    /// * [`NotCoordinating`](ErrorKind::NotCoordinating): a later process coordinates at this path.
-    /// * [`BadMembers`](ErrorKind::BadMembers): there is no participant, or one of them twice.
+    /// * [`NotCoordinator`](ErrorKind::NotCoordinator): a later process coordinates at this path.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument): there is no participant, or one of them twice.
     /// * [`BadName`](ErrorKind::BadName), [`BadPath`](ErrorKind::BadPath): the id or a participant's name cannot be the name of a node.
     /// * [`TooLarge`](ErrorKind::TooLarge): the data of all together do not fit into one request.
     /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
@@ -204,60 +204,60 @@ impl TransactionBuilder {
     ///
     /// *Unknown outcome*: it may have begun. [`resume`](TransactionCoordinator::resume) says so.
     pub async fn start(self) -> Result<Transaction, Error> {
-        let path = self.nodes.record(&self.id);
-        self.nodes.check_name(&self.id)?;
+        let path = self.store.record_path(&self.id);
+        self.store.check_name(&self.id)?;
         let mut votes = BTreeMap::new();
         for (name, _) in &self.participants {
-            self.nodes.check_name(name)?;
-            if votes.insert(name.clone(), Vote::Asked).is_some() {
-                let twice = "a participant has one vote, and was named twice";
-                return Err(Error::new(path, ErrorKind::BadMembers(twice)));
+            self.store.check_name(name)?;
+            if votes.insert(name.clone(), Vote::Pending).is_some() {
+                let message = "a participant has one vote, and was named twice";
+                return Err(Error::new(path, ErrorKind::InvalidArgument(message)));
             }
         }
         if votes.is_empty() {
-            let none = "a transaction needs a participant";
-            return Err(Error::new(path, ErrorKind::BadMembers(none)));
+            let message = "a transaction needs a participant";
+            return Err(Error::new(path, ErrorKind::InvalidArgument(message)));
         }
         let record = Record {
-            mark: random_id(),
-            limit: self.limit.min(LONGEST),
+            nonce: random_id(),
+            timeout: self.timeout.min(MAX_TIMEOUT),
             votes,
             decision: None,
         };
         loop {
-            let term = term(&self.nodes, &self.term).await?;
-            let begun = self
-                .nodes
+            let term = term(&self.store, &self.term).await?;
+            let created = self
+                .store
                 .begin(&self.id, &record, &self.participants, term);
-            let begun = begun.await;
-            if matches!(begun, Ok(true)) {
+            let created = created.await;
+            if matches!(created, Ok(true)) {
                 break;
             }
             // A clone may have started a new term meanwhile. That is no other coordinator.
             let mut current = self.term.lock().await;
-            match begun {
+            match created {
                 Ok(_) if *current == Some(term) => *current = None,
                 Ok(_) => {}
                 Err(error)
-                    if matches!(error.kind(), ErrorKind::NotCoordinating)
+                    if matches!(error.kind(), ErrorKind::NotCoordinator)
                         && *current != Some(term) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Transaction::new(&self.nodes, &self.id, &record))
+        Ok(Transaction::new(&self.store, &self.id, &record))
     }
 }
 
 impl Transaction {
-    fn new(nodes: &Nodes, id: &str, record: &Record) -> Self {
+    fn new(store: &TransactionStore, id: &str, record: &Record) -> Self {
         Self {
-            nodes: nodes.clone(),
-            key: Key {
+            store: store.clone(),
+            key: TransactionKey {
                 id: id.to_owned(),
-                mark: record.mark,
+                nonce: record.nonce,
             },
             participants: record.votes.keys().cloned().collect(),
-            end: Instant::now().checked_add(record.limit),
+            deadline: Instant::now().checked_add(record.timeout),
         }
     }
 
@@ -275,40 +275,40 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`NoTransaction`](ErrorKind::NoTransaction): it was finished, or somebody has deleted its node;
-    /// [`NotATransaction`](ErrorKind::NotATransaction); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// [`TransactionNotFound`](ErrorKind::TransactionNotFound): it was finished, or somebody has deleted its node;
+    /// [`InvalidTransaction`](ErrorKind::InvalidTransaction); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
     ///
     /// Safe: it can be asked again.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
-        let path = self.nodes.record(&self.key.id);
-        let gone = || Error::new(&path, ErrorKind::NoTransaction);
+        let path = self.store.record_path(&self.key.id);
+        let not_found = || Error::new(&path, ErrorKind::TransactionNotFound);
         let record = zk_client::ZPathBuf::new(&*path).expect("it was read or created");
-        let decided = until::node(&self.nodes.client, record.as_path(), |node| {
+        let decided = wait_until::node(&self.store.client, record.as_path(), |node| {
             let Some(node) = node else {
-                return Some(Err(gone()));
+                return Some(Err(not_found()));
             };
-            match self.nodes.parse(&self.key.id, &node.data) {
-                Ok(record) if record.mark == self.key.mark => record.decided().map(Ok),
-                Ok(_) => Some(Err(gone())),
+            match self.store.parse(&self.key.id, &node.data) {
+                Ok(record) if record.nonce == self.key.nonce => record.to_decision().map(Ok),
+                Ok(_) => Some(Err(not_found())),
                 Err(error) => Some(Err(error)),
             }
         });
-        let over = async {
-            match self.end {
-                Some(end) => tokio::time::sleep_until(end).await,
+        let timed_out = async {
+            match self.deadline {
+                Some(deadline) => tokio::time::sleep_until(deadline).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            decided = decided => return decided.map_err(|setback| Error::setback(&path, setback))?,
-            () = over => {}
+            decided = decided => return decided.map_err(|error| Error::from_attempt(&path, error))?,
+            () = timed_out => {}
         }
-        let record = self.nodes.change(&self.key, Wish::TimeIsOver).await?;
-        let decided = record.and_then(|record| record.decided());
-        decided.ok_or_else(gone)
+        let record = self.store.apply_event(&self.key, Event::Timeout).await?;
+        let decided = record.and_then(|record| record.to_decision());
+        decided.ok_or_else(not_found)
     }
 
     /// Waits until all participants have applied the decision, for as long as that takes.
@@ -320,15 +320,15 @@ impl Transaction {
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn applied(&self) -> Result<(), Error> {
+    pub async fn wait_applied(&self) -> Result<(), Error> {
         for name in &self.participants {
-            let copy = self.nodes.copy(name, &self.key);
-            let path = zk_client::ZPathBuf::new(&*copy).expect("it was created");
-            until::node(&self.nodes.client, path.as_path(), |node| {
+            let copy_path = self.store.copy_path(name, &self.key);
+            let path = zk_client::ZPathBuf::new(&*copy_path).expect("it was created");
+            wait_until::node(&self.store.client, path.as_path(), |node| {
                 node.is_none().then_some(())
             })
             .await
-            .map_err(|setback| Error::setback(copy, setback))?;
+            .map_err(|error| Error::from_attempt(copy_path, error))?;
         }
         Ok(())
     }
@@ -345,8 +345,8 @@ impl Transaction {
     /// *Unknown outcome*: it may be finished. It can be finished again.
     pub async fn finish(&self) -> Result<(), Error> {
         match self.decision().await {
-            Ok(_) => self.nodes.forget(&self.key).await,
-            Err(error) if matches!(error.kind(), ErrorKind::NoTransaction) => Ok(()),
+            Ok(_) => self.store.delete_record(&self.key).await,
+            Err(error) if matches!(error.kind(), ErrorKind::TransactionNotFound) => Ok(()),
             Err(error) => Err(error),
         }
     }

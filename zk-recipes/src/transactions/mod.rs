@@ -30,13 +30,13 @@
 //! |---|---|---|
 //! | What do the nodes say? | [`record`] | yes |
 //! | What follows from a vote, or from the end of the time? | [`rules`] | yes |
-//! | How is that written, whatever is lost? | [`nodes`] | |
+//! | How is that written, whatever is lost? | [`store`] | |
 
 mod coordinator;
-mod nodes;
 mod participant;
 mod record;
 mod rules;
+mod store;
 
 pub use coordinator::{Transaction, TransactionBuilder, TransactionCoordinator};
 pub use participant::{DecidedTransaction, TransactionParticipant, TransactionTask, VoteRequest};

@@ -13,23 +13,23 @@ const NAMES: [&str; 2] = ["a", "b"];
 
 /// Where a process is. What it has read is in here, and is lost with it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum At {
+enum ProcessState {
     Start,
     /// The coordinator has a term, and has found nothing.
-    Begins(u32),
+    Begin(u32),
     /// Has a wish, and reads the record.
-    Reads(Wish<'static>),
+    Read(Event<'static>),
     /// Writes what follows, if the record has this version still.
-    Writes(Wish<'static>, Record, u32),
+    Write(Event<'static>, Record, u32),
     /// Has noted the decision, and deletes its node.
-    Deletes,
+    Delete,
     Done,
 }
 
 /// A process, and what outlives it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Process {
-    at: At,
+    state: ProcessState,
     prepared: bool,
     decision: Option<Decision>,
 }
@@ -42,15 +42,15 @@ struct World {
     coordinator: Process,
     participants: [Process; 2],
     /// Writes of processes that were killed, which come to the server at some time. By their number.
-    late: Vec<At>,
+    delayed_writes: Vec<ProcessState>,
     begun: bool,
-    faults: usize,
+    fault_budget: usize,
 }
 
 impl World {
-    fn new(faults: usize) -> Self {
+    fn new(fault_budget: usize) -> Self {
         let process = Process {
-            at: At::Start,
+            state: ProcessState::Start,
             prepared: false,
             decision: None,
         };
@@ -60,42 +60,46 @@ impl World {
             copies: BTreeMap::new(),
             coordinator: process.clone(),
             participants: [process.clone(), process],
-            late: Vec::new(),
+            delayed_writes: Vec::new(),
             begun: false,
-            faults,
+            fault_budget,
         }
     }
 
-    fn process(&mut self, who: Option<usize>) -> &mut Process {
-        match who {
+    fn process(&mut self, process_id: Option<usize>) -> &mut Process {
+        match process_id {
             None => &mut self.coordinator,
-            Some(number) => &mut self.participants[number],
+            Some(index) => &mut self.participants[index],
         }
     }
 
     /// The server does a write, or refuses it.
-    fn write(&mut self, write: &At) -> bool {
+    fn write(&mut self, write: &ProcessState) -> bool {
         match write {
-            At::Begins(term) => {
+            ProcessState::Begin(term) => {
                 if *term != self.term || self.record.is_some() {
                     return false;
                 }
                 assert!(!self.begun, "begun twice: {self:?}");
                 let record = Record {
-                    mark: Uuid::nil(),
-                    limit: Duration::ZERO,
-                    votes: NAMES.map(|name| (name.to_owned(), Vote::Asked)).into(),
+                    nonce: Uuid::nil(),
+                    timeout: Duration::ZERO,
+                    votes: NAMES.map(|name| (name.to_owned(), Vote::Pending)).into(),
                     decision: None,
                 };
                 self.copies = NAMES.map(|name| (name, record.clone())).into();
                 self.record = Some((record, 0));
                 self.begun = true;
             }
-            At::Writes(wish, record, version) => {
-                if self.record.as_ref().is_none_or(|(_, now)| now != version) {
+            ProcessState::Write(event, record, version) => {
+                if self
+                    .record
+                    .as_ref()
+                    .is_none_or(|(_, current)| current != version)
+                {
                     return false;
                 }
-                for name in record.told(*wish) {
+                for name in record.participants_to_notify(*event) {
                     if let Some(copy) = self.copies.get_mut(name) {
                         *copy = record.clone();
                     }
@@ -108,83 +112,101 @@ impl World {
     }
 
     /// What can follow from the next request of a process; several where it has a choice.
-    fn after(&self, who: Option<usize>) -> Vec<Self> {
+    fn successors(&self, process_id: Option<usize>) -> Vec<Self> {
         let mut next = self.clone();
-        let me = next.process(who).clone();
-        let to = |at: At| {
+        let process = next.process(process_id).clone();
+        let with_state = |state: ProcessState| {
             let mut next = self.clone();
-            next.process(who).at = at;
+            next.process(process_id).state = state;
             next
         };
-        match me.at {
-            At::Done => return Vec::new(),
-            At::Start => match who {
+        match process.state {
+            ProcessState::Done => return Vec::new(),
+            ProcessState::Start => match process_id {
                 None => match &self.record {
                     // It has noted the end, and was killed before it knew that the node is gone.
-                    None if me.decision.is_some() => return vec![to(At::Done)],
+                    None if process.decision.is_some() => {
+                        return vec![with_state(ProcessState::Done)];
+                    }
                     None => {
                         next.term += 1;
-                        next.coordinator.at = At::Begins(next.term);
+                        next.coordinator.state = ProcessState::Begin(next.term);
                     }
                     Some((record, _)) => match &record.decision {
-                        None => return vec![to(At::Reads(Wish::TimeIsOver))],
+                        None => return vec![with_state(ProcessState::Read(Event::Timeout))],
                         Some(decision) => {
                             next.coordinator.decision = Some(decision.clone());
-                            next.coordinator.at = At::Deletes;
+                            next.coordinator.state = ProcessState::Delete;
                         }
                     },
                 },
-                Some(number) => {
-                    let name = NAMES[number];
+                Some(index) => {
+                    let name = NAMES[index];
                     let Some(copy) = self.copies.get(name) else {
-                        let done = me.decision.is_some();
-                        return if done { vec![to(At::Done)] } else { Vec::new() };
+                        let done = process.decision.is_some();
+                        return if done {
+                            vec![with_state(ProcessState::Done)]
+                        } else {
+                            Vec::new()
+                        };
                     };
-                    match copy.need(name) {
-                        Need::Vote => {
-                            let vote = |refusal| Wish::Vote { by: name, refusal };
-                            let mut yes = to(At::Reads(vote(None)));
-                            yes.participants[number].prepared = true;
-                            let mut worlds = vec![yes, to(At::Reads(Wish::TimeIsOver))];
-                            if !me.prepared {
-                                worlds.push(to(At::Reads(vote(Some("no")))));
+                    match copy.next_action(name) {
+                        ParticipantAction::Vote => {
+                            let vote = |abort_reason| Event::Vote {
+                                participant: name,
+                                abort_reason,
+                            };
+                            let mut yes = with_state(ProcessState::Read(vote(None)));
+                            yes.participants[index].prepared = true;
+                            let mut worlds =
+                                vec![yes, with_state(ProcessState::Read(Event::Timeout))];
+                            if !process.prepared {
+                                worlds.push(with_state(ProcessState::Read(vote(Some("no")))));
                             }
                             return worlds;
                         }
-                        Need::Wait => return vec![to(At::Reads(Wish::TimeIsOver))],
-                        Need::Apply => {
-                            let me = &mut next.participants[number];
-                            let before = me.decision.replace(copy.decision.clone().unwrap());
-                            assert!(before.is_none() || before == me.decision, "{self:?}");
-                            me.at = At::Deletes;
+                        ParticipantAction::Wait => {
+                            return vec![with_state(ProcessState::Read(Event::Timeout))];
+                        }
+                        ParticipantAction::Apply => {
+                            let process = &mut next.participants[index];
+                            let before = process.decision.replace(copy.decision.clone().unwrap());
+                            assert!(before.is_none() || before == process.decision, "{self:?}");
+                            process.state = ProcessState::Delete;
                         }
                     }
                 }
             },
-            At::Reads(wish) => {
+            ProcessState::Read(event) => {
                 let Some((record, version)) = &self.record else {
                     // Decided, and noted by the coordinator.
-                    return vec![to(At::Start)];
+                    return vec![with_state(ProcessState::Start)];
                 };
-                return match record.after(wish) {
-                    Step::Write(record) => vec![to(At::Writes(wish, record, *version))],
-                    Step::Nothing => vec![to(At::Start)],
-                    Step::Refuse => panic!("who has said yes does so again: {self:?}"),
+                return match record.transition(event) {
+                    Transition::Write(record) => {
+                        vec![with_state(ProcessState::Write(event, record, *version))]
+                    }
+                    Transition::Unchanged => vec![with_state(ProcessState::Start)],
+                    Transition::Reject => panic!("who has said yes does so again: {self:?}"),
                 };
             }
-            At::Begins(_) => {
-                next.write(&me.at);
-                next.process(who).at = At::Start;
+            ProcessState::Begin(_) => {
+                next.write(&process.state);
+                next.process(process_id).state = ProcessState::Start;
             }
-            At::Writes(wish, ..) => {
-                let done = next.write(&me.at);
-                next.process(who).at = if done { At::Start } else { At::Reads(wish) };
+            ProcessState::Write(event, ..) => {
+                let done = next.write(&process.state);
+                next.process(process_id).state = if done {
+                    ProcessState::Start
+                } else {
+                    ProcessState::Read(event)
+                };
             }
-            At::Deletes => {
-                next.process(who).at = At::Done;
-                match who {
+            ProcessState::Delete => {
+                next.process(process_id).state = ProcessState::Done;
+                match process_id {
                     None => next.record = None,
-                    Some(number) => drop(next.copies.remove(NAMES[number])),
+                    Some(index) => drop(next.copies.remove(NAMES[index])),
                 }
             }
         }
@@ -193,101 +215,112 @@ impl World {
 
     /// The process is killed, before its next request, after it or while it is on its way, and starts again; or it does not hear the answer,
     /// and asks again.
-    fn faults(&self, who: Option<usize>) -> Vec<Self> {
-        if self.faults == 0 {
+    fn fault_successors(&self, process_id: Option<usize>) -> Vec<Self> {
+        if self.fault_budget == 0 {
             return Vec::new();
         }
-        let at = self.clone().process(who).at.clone();
+        let state = self.clone().process(process_id).state.clone();
         let mut worlds = Vec::new();
-        for mut world in self.after(who).into_iter().chain([self.clone()]) {
-            world.faults -= 1;
-            world.process(who).at = At::Start;
+        for mut world in self
+            .successors(process_id)
+            .into_iter()
+            .chain([self.clone()])
+        {
+            world.fault_budget -= 1;
+            world.process(process_id).state = ProcessState::Start;
             worlds.push(world.clone());
-            if let At::Writes(wish, ..) = at {
-                world.process(who).at = At::Reads(wish);
+            if let ProcessState::Write(event, ..) = state {
+                world.process(process_id).state = ProcessState::Read(event);
                 worlds.push(world);
-            } else if at == At::Deletes {
-                world.process(who).at = At::Deletes;
+            } else if state == ProcessState::Delete {
+                world.process(process_id).state = ProcessState::Delete;
                 worlds.push(world);
             }
         }
-        if matches!(at, At::Begins(_) | At::Writes(..)) {
+        if matches!(state, ProcessState::Begin(_) | ProcessState::Write(..)) {
             let mut killed = self.clone();
-            killed.faults -= 1;
-            killed.process(who).at = At::Start;
-            killed.late.push(at);
+            killed.fault_budget -= 1;
+            killed.process(process_id).state = ProcessState::Start;
+            killed.delayed_writes.push(state);
             worlds.push(killed);
         }
         worlds
     }
 
     /// Something late comes to the server.
-    fn arrivals(&self) -> Vec<Self> {
-        let arrive = |number| {
+    fn deliver_delayed_writes(&self) -> Vec<Self> {
+        let deliver = |index| {
             let mut next = self.clone();
-            let write = next.late.remove(number);
+            let write = next.delayed_writes.remove(index);
             next.write(&write);
             next
         };
-        (0..self.late.len()).map(arrive).collect()
+        (0..self.delayed_writes.len()).map(deliver).collect()
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let processes = self.participants.iter().chain([&self.coordinator]);
         let mut decisions = processes.filter_map(|process| process.decision.as_ref());
         if let Some(first) = decisions.next() {
             assert!(decisions.all(|other| other == first), "{self:?}");
-            let all = self.participants.iter().all(|one| one.prepared);
-            assert!(all || *first != Decision::Commit, "{self:?}");
+            let all_prepared = self.participants.iter().all(|process| process.prepared);
+            assert!(all_prepared || *first != Decision::Commit, "{self:?}");
         }
     }
 
     /// Nothing moves any more: all know the decision, and nothing is left.
-    fn check_rest(&self) {
+    fn check_terminal(&self) {
         for process in self.participants.iter().chain([&self.coordinator]) {
-            let is_done = process.at == At::Done && process.decision.is_some();
+            let is_done = process.state == ProcessState::Done && process.decision.is_some();
             assert!(is_done, "{self:?}");
         }
         assert!(self.record.is_none() && self.copies.is_empty(), "{self:?}");
     }
 }
 
-fn try_all(faults: usize) -> usize {
+fn explore(fault_budget: usize) -> usize {
     // Hashes only: there are many worlds.
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
-    let first = World::new(faults);
-    let mut seen = HashSet::from([hasher.hash_one(&first)]);
-    let mut open = vec![first];
-    let mut ends = HashSet::new();
-    while let Some(world) = open.pop() {
-        world.check();
-        let everybody = [None, Some(0), Some(1)];
-        let mut next: Vec<_> = everybody.iter().flat_map(|who| world.after(*who)).collect();
-        next.extend(world.arrivals());
+    let initial = World::new(fault_budget);
+    let mut seen = HashSet::from([hasher.hash_one(&initial)]);
+    let mut frontier = vec![initial];
+    let mut final_decisions = HashSet::new();
+    while let Some(world) = frontier.pop() {
+        world.check_invariants();
+        let process_ids = [None, Some(0), Some(1)];
+        let mut next: Vec<_> = process_ids
+            .iter()
+            .flat_map(|process_id| world.successors(*process_id))
+            .collect();
+        next.extend(world.deliver_delayed_writes());
         if next.is_empty() {
-            world.check_rest();
-            ends.insert(world.coordinator.decision.clone());
+            world.check_terminal();
+            final_decisions.insert(world.coordinator.decision.clone());
         }
-        next.extend(everybody.iter().flat_map(|who| world.faults(*who)));
-        open.extend(
+        next.extend(
+            process_ids
+                .iter()
+                .flat_map(|process_id| world.fault_successors(*process_id)),
+        );
+        frontier.extend(
             next.into_iter()
                 .filter(|world| seen.insert(hasher.hash_one(world))),
         );
     }
     let abort = |reason: Option<&str>| Some(Decision::Abort(reason.map(str::to_owned)));
     let all = [Some(Decision::Commit), abort(Some("no")), abort(None)];
-    assert_eq!(ends, HashSet::from(all));
+    assert_eq!(final_decisions, HashSet::from(all));
     seen.len()
 }
 
 #[test]
-fn whoever_is_killed_wherever_all_end_with_the_same_decision() {
-    let worlds = try_all(1);
+fn all_processes_reach_same_decision_with_one_fault() {
+    let worlds = explore(1);
     assert!(worlds > 5_000, "{worlds}");
 }
 
 #[test]
 #[ignore = "slow: explores a larger model"]
-fn whoever_is_killed_a_second_time_does_so_too() {
-    try_all(2);
+fn all_processes_reach_same_decision_with_two_faults() {
+    explore(2);
 }

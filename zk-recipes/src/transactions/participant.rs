@@ -8,12 +8,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use zk_client::{Client, IntoPath, ZPathBuf};
 
-use super::nodes::{Key, Nodes};
 use super::record::{AbortReason, Record, TransactionDecision};
-use super::rules::{Need, Wish};
+use super::rules::{Event, ParticipantAction};
+use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
-use crate::kit::listing::Listing;
-use crate::kit::series::{Series, stream};
+use crate::kit::children::ChildrenCache;
+use crate::kit::stream::{Unfold, stream};
 
 /// What transactions need of one of their participants: a stream of votes to give, and of decisions to apply.
 ///
@@ -43,7 +43,7 @@ use crate::kit::series::{Series, stream};
 ///             } else {
 ///                 release(decided.id());
 ///             }
-///             decided.applied().await?;
+///             decided.mark_applied().await?;
 /// #           break;
 ///         }
 ///     }
@@ -58,7 +58,7 @@ use crate::kit::series::{Series, stream};
 ///   and whatever happens meanwhile. A yes cannot be taken back: the others rely on it. If it is asked again after a crash, it says yes to what it
 ///   has prepared, because the first yes may be on its way.
 /// * It applies a decision in such a way that it can be told twice: the second time changes nothing. That happens if it is killed before
-///   [`applied`](DecidedTransaction::applied) was done. It may also be told to abort what it has never heard of, or voted no to.
+///   [`mark_applied`](DecidedTransaction::mark_applied) was done. It may also be told to abort what it has never heard of, or voted no to.
 /// * It comes back. What it has prepared stays so until then, and the others do not wait for it. A participant that is given up for good leaves
 ///   one node for each transaction below `<path>/participants/<name>`, which an operator may delete.
 ///
@@ -73,7 +73,7 @@ use crate::kit::series::{Series, stream};
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
-    items: Series<Option<Tasks>, Result<TransactionTask, Error>>,
+    items: Unfold<Option<TaskSource>, Result<TransactionTask, Error>>,
 }
 
 stream! {
@@ -94,23 +94,23 @@ pub enum TransactionTask {
 #[derive(Clone, Debug)]
 #[must_use = "others wait for the vote"]
 pub struct VoteRequest {
-    part: Part,
+    participation: Participation,
 }
 
-/// A transaction that is decided. It is told again after a restart, unless it was [applied](Self::applied).
+/// A transaction that is decided. It is told again after a restart, unless it was [applied](Self::mark_applied).
 #[derive(Clone, Debug)]
 #[must_use = "it stays until applied() is called"]
 pub struct DecidedTransaction {
-    part: Part,
+    participation: Participation,
     decision: TransactionDecision,
 }
 
 /// What a participant has in a transaction.
 #[derive(Clone, Debug)]
-struct Part {
-    nodes: Nodes,
+struct Participation {
+    store: TransactionStore,
     name: String,
-    key: Key,
+    key: TransactionKey,
     data: Bytes,
 }
 
@@ -122,20 +122,20 @@ impl TransactionParticipant {
     ///
     /// [`BadPath`](ErrorKind::BadPath), [`BadName`](ErrorKind::BadName): the path or the name is malformed.
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>, name: &str) -> Result<Self, Error> {
-        let nodes = Nodes::new(client, &path.into_path())?;
-        nodes.check_name(name)?;
-        let list = nodes.list(name);
-        let checked = ZPathBuf::new(&*list);
-        let list = checked.map_err(|error| Error::new(list, ErrorKind::BadPath(error)))?;
-        let tasks = Tasks {
-            listing: Listing::new(nodes.client.clone(), list),
-            nodes,
+        let store = TransactionStore::new(client, &path.into_path())?;
+        store.check_name(name)?;
+        let inbox = store.inbox_path(name);
+        let parsed = ZPathBuf::new(&*inbox);
+        let inbox = parsed.map_err(|error| Error::new(inbox, ErrorKind::BadPath(error)))?;
+        let source = TaskSource {
+            listing: ChildrenCache::new(store.client.clone(), inbox),
+            store,
             name: name.to_owned(),
-            open: BTreeMap::new(),
+            undecided: BTreeMap::new(),
             ready: VecDeque::new(),
         };
         Ok(Self {
-            items: Series::new(Some(tasks), |tasks| Box::pin(next_task(tasks))),
+            items: Unfold::new(Some(source), |source| Box::pin(next_task(source))),
         })
     }
 }
@@ -143,12 +143,12 @@ impl TransactionParticipant {
 impl VoteRequest {
     /// The transaction's id.
     pub fn id(&self) -> &str {
-        &self.part.key.id
+        &self.participation.key.id
     }
 
     /// What the coordinator has sent to this participant.
     pub fn data(&self) -> &Bytes {
-        &self.part.data
+        &self.participation.data
     }
 
     /// Says that this participant makes its change if the others make theirs. Everything it needs for that must be written down before.
@@ -157,7 +157,7 @@ impl VoteRequest {
     ///
     /// # Errors
     ///
-    /// [`VotedOtherwise`](ErrorKind::VotedOtherwise): this is a no, and another process has said yes for this participant; [`Closed`](ErrorKind::Closed);
+    /// [`ConflictingVote`](ErrorKind::ConflictingVote): this is a no, and another process has said yes for this participant; [`Closed`](ErrorKind::Closed);
     /// [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
@@ -180,13 +180,19 @@ impl VoteRequest {
         self.vote(Some(reason)).await
     }
 
-    async fn vote(&self, refusal: Option<&str>) -> Result<(), Error> {
-        let Part {
-            nodes, name, key, ..
-        } = &self.part;
-        let by = name.as_str();
-        nodes
-            .change(key, Wish::Vote { by, refusal })
+    async fn vote(&self, abort_reason: Option<&str>) -> Result<(), Error> {
+        let Participation {
+            store, name, key, ..
+        } = &self.participation;
+        let participant = name.as_str();
+        store
+            .apply_event(
+                key,
+                Event::Vote {
+                    participant,
+                    abort_reason,
+                },
+            )
             .await
             .map(drop)
     }
@@ -195,12 +201,12 @@ impl VoteRequest {
 impl DecidedTransaction {
     /// The transaction's id.
     pub fn id(&self) -> &str {
-        &self.part.key.id
+        &self.participation.key.id
     }
 
     /// What the coordinator has sent to this participant.
     pub fn data(&self) -> &Bytes {
-        &self.part.data
+        &self.participation.data
     }
 
     /// What was decided. All participants are told the same.
@@ -217,55 +223,56 @@ impl DecidedTransaction {
     /// # Cancellation
     ///
     /// *Unknown outcome*: it may be told again after a restart. This can be called again.
-    pub async fn applied(&self) -> Result<(), Error> {
-        let Part {
-            nodes, name, key, ..
-        } = &self.part;
-        nodes.delete(&nodes.copy(name, key)).await
+    pub async fn mark_applied(&self) -> Result<(), Error> {
+        let Participation {
+            store, name, key, ..
+        } = &self.participation;
+        store.delete(&store.copy_path(name, key)).await
     }
 }
 
 /// What a participant has told its user, and is to tell next.
 #[derive(Debug)]
-struct Tasks {
-    nodes: Nodes,
+struct TaskSource {
+    store: TransactionStore,
     name: String,
-    listing: Listing,
+    listing: ChildrenCache,
     /// What is not decided, by the name of the node.
-    open: BTreeMap<String, Open>,
+    undecided: BTreeMap<String, UndecidedTransaction>,
     ready: VecDeque<TransactionTask>,
 }
 
 #[derive(Debug)]
-struct Open {
-    part: Part,
+struct UndecidedTransaction {
+    participation: Participation,
     /// When its time limit is over; `None` if that was noted, or is beyond what a clock can show.
-    end: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 async fn next_task(
-    tasks: Option<Tasks>,
-) -> Option<(Result<TransactionTask, Error>, Option<Tasks>)> {
-    let mut tasks = tasks?;
-    Some(match tasks.next().await {
-        Ok(task) => (Ok(task), Some(tasks)),
+    source: Option<TaskSource>,
+) -> Option<(Result<TransactionTask, Error>, Option<TaskSource>)> {
+    let mut source = source?;
+    Some(match source.next().await {
+        Ok(task) => (Ok(task), Some(source)),
         Err(error) => (Err(error), None),
     })
 }
 
-impl Tasks {
+impl TaskSource {
     async fn next(&mut self) -> Result<TransactionTask, Error> {
         loop {
             if let Some(task) = self.ready.pop_front() {
                 return Ok(task);
             }
-            let ends = self.open.iter();
-            let ends = ends.filter_map(|(node, open)| Some((open.end?, node.clone())));
-            let first = ends.min();
-            let over = async {
-                match first {
-                    Some((end, node)) => {
-                        tokio::time::sleep_until(end).await;
+            let deadlines = self.undecided.iter();
+            let deadlines = deadlines
+                .filter_map(|(node, transaction)| Some((transaction.deadline?, node.clone())));
+            let earliest = deadlines.min();
+            let timed_out = async {
+                match earliest {
+                    Some((deadline, node)) => {
+                        tokio::time::sleep_until(deadline).await;
                         node
                     }
                     None => std::future::pending().await,
@@ -273,29 +280,30 @@ impl Tasks {
             };
             tokio::select! {
                 biased;
-                difference = self.listing.next() => {
+                diff = self.listing.next() => {
                     let path = self.listing.path();
-                    let difference = difference.map_err(|setback| Error::setback(path, setback))?;
-                    for node in difference.removed.keys() {
-                        self.open.remove(node);
+                    let diff = diff.map_err(|error| Error::from_attempt(path, error))?;
+                    for node in diff.removed.keys() {
+                        self.undecided.remove(node);
                     }
-                    self.look([difference.added, difference.changed].concat());
+                    self.on_nodes_changed([diff.added, diff.changed].concat());
                 }
-                node = over => self.end(&node).await?,
+                node = timed_out => self.on_timeout(&node).await?,
             }
         }
     }
 
     /// Sees what is to be done for these nodes, in the order in which their transactions began.
-    fn look(&mut self, names: Vec<String>) {
-        let known: BTreeMap<_, _> = self.listing.known().collect();
-        let mut nodes: Vec<_> = names
+    fn on_nodes_changed(&mut self, names: Vec<String>) {
+        let known: BTreeMap<_, _> = self.listing.cached().collect();
+        let mut entries: Vec<_> = names
             .iter()
             .filter_map(|name| known.get_key_value(name))
             .collect();
-        nodes.sort_by_key(|(_, node)| node.stat.czxid);
-        for (name, node) in nodes {
-            let (Some(key), Some((record, data))) = (Nodes::key(name), Record::parse(&node.data))
+        entries.sort_by_key(|(_, node)| node.stat.czxid);
+        for (name, node) in entries {
+            let (Some(key), Some((record, data))) =
+                (TransactionStore::parse_key(name), Record::parse(&node.data))
             else {
                 // Without a vote of this participant it is aborted.
                 tracing::warn!(
@@ -304,54 +312,65 @@ impl Tasks {
                 );
                 continue;
             };
-            let part = Part {
-                nodes: self.nodes.clone(),
+            let participation = Participation {
+                store: self.store.clone(),
                 name: self.name.clone(),
                 key,
                 // Without the buffer that it was received in.
                 data: Bytes::copy_from_slice(&data),
             };
-            let need = record.need(&self.name);
-            if let Some(decision) = record.decided() {
-                self.open.remove(*name);
-                let decided = DecidedTransaction { part, decision };
+            let action = record.next_action(&self.name);
+            if let Some(decision) = record.to_decision() {
+                self.undecided.remove(*name);
+                let decided = DecidedTransaction {
+                    participation,
+                    decision,
+                };
                 self.ready.push_back(TransactionTask::Apply(decided));
-            } else if !self.open.contains_key(*name) {
-                if need == Need::Vote {
-                    let vote = VoteRequest { part: part.clone() };
+            } else if !self.undecided.contains_key(*name) {
+                if action == ParticipantAction::Vote {
+                    let vote = VoteRequest {
+                        participation: participation.clone(),
+                    };
                     self.ready.push_back(TransactionTask::Vote(vote));
                 }
-                let end = Instant::now().checked_add(record.limit);
-                self.open.insert((*name).clone(), Open { part, end });
+                let deadline = Instant::now().checked_add(record.timeout);
+                self.undecided.insert(
+                    (*name).clone(),
+                    UndecidedTransaction {
+                        participation,
+                        deadline,
+                    },
+                );
             }
         }
     }
 
     /// The time limit of a transaction is over: aborts it, unless it is decided.
-    async fn end(&mut self, node: &str) -> Result<(), Error> {
-        let Some(open) = self.open.get_mut(node) else {
+    async fn on_timeout(&mut self, node: &str) -> Result<(), Error> {
+        let Some(transaction) = self.undecided.get_mut(node) else {
             return Ok(());
         };
-        let key = &open.part.key;
-        let record = self.nodes.change(key, Wish::TimeIsOver).await?;
-        open.end = None;
+        let key = &transaction.participation.key;
+        let record = self.store.apply_event(key, Event::Timeout).await?;
+        transaction.deadline = None;
         if record.is_some() {
             // The node of this participant was written with it, and is told of as a change.
             return Ok(());
         }
         // A coordinator deletes the record only when it has a decision, which is in this node by then.
-        let copy = self.nodes.copy(&self.name, key);
-        let is_open = match self.nodes.client.get_data(&copy).send().await {
+        let copy_path = self.store.copy_path(&self.name, key);
+        let is_undecided = match self.store.client.get_data(&copy_path).send().await {
             Ok(node) => {
                 Record::parse(&node.data).is_some_and(|(record, _)| record.decision.is_none())
             }
             Err(error) if error.is_no_node() => false,
-            Err(error) => return Err(Error::failed(copy, error)),
+            Err(error) => return Err(Error::from_client(copy_path, error)),
         };
-        if is_open && let Some(open) = self.open.remove(node) {
+        if is_undecided && let Some(transaction) = self.undecided.remove(node) {
             let decided = DecidedTransaction {
-                part: open.part,
-                decision: TransactionDecision::Aborted(AbortReason::Removed),
+                participation: transaction.participation,
+                decision: TransactionDecision::Aborted(AbortReason::NodeDeleted),
             };
             self.ready.push_back(TransactionTask::Apply(decided));
         }

@@ -21,13 +21,13 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 /// The longest time limit that can be written down.
-pub(super) const LONGEST: Duration = Duration::from_millis(u64::MAX);
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_millis(u64::MAX);
 
-const VERSION: &str = "two-phase commit 1";
-const END: &[u8] = b"\n\n";
+const HEADER: &str = "two-phase commit 1";
+const DATA_SEPARATOR: &[u8] = b"\n\n";
 
 /// How many bytes of a reason are kept.
-pub(super) const MAX_REASON: usize = 500;
+pub(super) const MAX_REASON_BYTES: usize = 500;
 
 /// Whether the participants of a transaction make their changes. All are told the same.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -43,19 +43,19 @@ pub enum TransactionDecision {
 #[non_exhaustive]
 pub enum AbortReason {
     /// A participant said no.
-    Refused {
+    VotedNo {
         /// Which one.
         participant: String,
         /// Why, in its own words.
         reason: String,
     },
     /// The time limit was over before all had voted.
-    NotInTime {
+    TimedOut {
         /// Whose votes were missing.
         participants: Vec<String>,
     },
     /// Somebody deleted the node of the transaction before there was a decision.
-    Removed,
+    NodeDeleted,
 }
 
 impl TransactionDecision {
@@ -77,21 +77,21 @@ impl fmt::Display for TransactionDecision {
 impl fmt::Display for AbortReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused {
+            Self::VotedNo {
                 participant,
                 reason,
             } => write!(f, "{participant} said no: {reason}"),
-            Self::NotInTime { participants } => {
+            Self::TimedOut { participants } => {
                 write!(f, "no vote in time of {}", participants.join(", "))
             }
-            Self::Removed => write!(f, "its node was deleted before there was a decision"),
+            Self::NodeDeleted => write!(f, "its node was deleted before there was a decision"),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Vote {
-    Asked,
+    Pending,
     Yes,
     No,
 }
@@ -107,8 +107,8 @@ pub(super) enum Decision {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Record {
     /// Tells this transaction from others that have had the same id.
-    pub(super) mark: Uuid,
-    pub(super) limit: Duration,
+    pub(super) nonce: Uuid,
+    pub(super) timeout: Duration,
     /// By participant. Once given, a vote stays.
     pub(super) votes: BTreeMap<String, Vote>,
     /// Once made, it stays, and no vote is added any more.
@@ -118,30 +118,32 @@ pub(super) struct Record {
 impl Record {
     /// Reads the data of a node: the record, and what follows it.
     pub(super) fn parse(data: &Bytes) -> Option<(Self, Bytes)> {
-        let end = data.windows(END.len()).position(|bytes| bytes == END);
+        let end = data
+            .windows(DATA_SEPARATOR.len())
+            .position(|bytes| bytes == DATA_SEPARATOR);
         let (text, rest) = match end {
-            Some(end) => (&data[..end], data.slice(end + END.len()..)),
+            Some(end) => (&data[..end], data.slice(end + DATA_SEPARATOR.len()..)),
             None => (&data[..], Bytes::new()),
         };
         let mut lines = std::str::from_utf8(text).ok()?.lines();
-        if lines.next()? != VERSION {
+        if lines.next()? != HEADER {
             return None;
         }
-        let mark = lines.next()?.strip_prefix("mark ")?.parse().ok()?;
-        let limit = lines.next()?.strip_prefix("time limit ")?;
-        let limit = limit.strip_suffix(" ms")?.parse().ok()?;
+        let nonce = lines.next()?.strip_prefix("mark ")?.parse().ok()?;
+        let timeout = lines.next()?.strip_prefix("time limit ")?;
+        let timeout = timeout.strip_suffix(" ms")?.parse().ok()?;
         let (mut votes, mut decision) = (BTreeMap::new(), None);
         for line in lines {
             if decision.is_some() {
                 return None;
             }
-            let (word, name) = line.split_once(' ').unwrap_or((line, ""));
-            let vote = match word {
-                "asked" => Vote::Asked,
+            let (keyword, name) = line.split_once(' ').unwrap_or((line, ""));
+            let vote = match keyword {
+                "asked" => Vote::Pending,
                 "yes" => Vote::Yes,
                 "no" => Vote::No,
                 _ => {
-                    decision = Some(match (word, name) {
+                    decision = Some(match (keyword, name) {
                         ("commit", "") => Decision::Commit,
                         ("abort", "") => Decision::Abort(None),
                         ("abort:", reason) => Decision::Abort(Some(reason.to_owned())),
@@ -152,10 +154,10 @@ impl Record {
             };
             votes.insert(name.to_owned(), vote);
         }
-        let limit = Duration::from_millis(limit);
+        let timeout = Duration::from_millis(timeout);
         let record = Self {
-            mark,
-            limit,
+            nonce,
+            timeout,
             votes,
             decision,
         };
@@ -163,24 +165,24 @@ impl Record {
     }
 
     /// What the node of a participant holds.
-    pub(super) fn with_data(&self, data: &[u8]) -> Bytes {
+    pub(super) fn encode_with_data(&self, data: &[u8]) -> Bytes {
         [self.to_string().as_bytes(), b"\n", data].concat().into()
     }
 
     /// The decision, as users are told it.
-    pub(super) fn decided(&self) -> Option<TransactionDecision> {
-        let with = |vote| {
+    pub(super) fn to_decision(&self) -> Option<TransactionDecision> {
+        let voters = |vote| {
             let votes = self.votes.iter().filter(move |(_, cast)| **cast == vote);
             votes.map(|(name, _)| name.clone())
         };
         Some(match self.decision.as_ref()? {
             Decision::Commit => TransactionDecision::Committed,
-            Decision::Abort(Some(reason)) => TransactionDecision::Aborted(AbortReason::Refused {
-                participant: with(Vote::No).collect(),
+            Decision::Abort(Some(reason)) => TransactionDecision::Aborted(AbortReason::VotedNo {
+                participant: voters(Vote::No).collect(),
                 reason: reason.clone(),
             }),
-            Decision::Abort(None) => TransactionDecision::Aborted(AbortReason::NotInTime {
-                participants: with(Vote::Asked).collect(),
+            Decision::Abort(None) => TransactionDecision::Aborted(AbortReason::TimedOut {
+                participants: voters(Vote::Pending).collect(),
             }),
         })
     }
@@ -188,12 +190,12 @@ impl Record {
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{VERSION}")?;
-        writeln!(f, "mark {}", self.mark)?;
-        writeln!(f, "time limit {} ms", self.limit.as_millis())?;
+        writeln!(f, "{HEADER}")?;
+        writeln!(f, "mark {}", self.nonce)?;
+        writeln!(f, "time limit {} ms", self.timeout.as_millis())?;
         for (name, vote) in &self.votes {
             let vote = match vote {
-                Vote::Asked => "asked",
+                Vote::Pending => "asked",
                 Vote::Yes => "yes",
                 Vote::No => "no",
             };
@@ -209,16 +211,16 @@ impl fmt::Display for Record {
 }
 
 /// A reason as it fits into one line.
-pub(super) fn one_line(reason: &str) -> String {
+pub(super) fn sanitize_reason(reason: &str) -> String {
     let mut line = String::new();
-    for word in reason.split(char::is_control) {
+    for segment in reason.split(char::is_control) {
         if !line.is_empty() {
             line.push(' ');
         }
-        line.push_str(word);
+        line.push_str(segment);
     }
     let fits = |end: &usize| line.is_char_boundary(*end);
-    let end = (0..=MAX_REASON).rev().find(fits);
+    let end = (0..=MAX_REASON_BYTES).rev().find(fits);
     line.truncate(end.unwrap_or_default());
     line
 }
@@ -231,11 +233,11 @@ mod tests {
     use super::*;
 
     fn records() -> impl Strategy<Value = Record> {
-        let vote = prop_oneof![Just(Vote::Asked), Just(Vote::Yes), Just(Vote::No)];
+        let vote = prop_oneof![Just(Vote::Pending), Just(Vote::Yes), Just(Vote::No)];
         let decision = prop_oneof![
             Just(Decision::Commit),
             Just(Decision::Abort(None)),
-            any::<String>().prop_map(|reason| Decision::Abort(Some(one_line(&reason)))),
+            any::<String>().prop_map(|reason| Decision::Abort(Some(sanitize_reason(&reason)))),
         ];
         (
             any::<u128>(),
@@ -243,9 +245,9 @@ mod tests {
             btree_map("[a-z0-9][a-z :é-]{0,9}", vote, 0..4),
             proptest::option::of(decision),
         )
-            .prop_map(|(mark, limit, votes, decision)| Record {
-                mark: Uuid::from_u128(mark),
-                limit: Duration::from_millis(limit.into()),
+            .prop_map(|(nonce, timeout, votes, decision)| Record {
+                nonce: Uuid::from_u128(nonce),
+                timeout: Duration::from_millis(timeout.into()),
                 votes,
                 decision,
             })
@@ -253,44 +255,44 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(record in records(), data: Vec<u8>) {
-            let alone = Bytes::from(record.to_string());
-            prop_assert_eq!(Record::parse(&alone), Some((record.clone(), Bytes::new())));
-            let node = record.with_data(&data);
+        fn record_round_trips_with_and_without_data(record in records(), data: Vec<u8>) {
+            let bare = Bytes::from(record.to_string());
+            prop_assert_eq!(Record::parse(&bare), Some((record.clone(), Bytes::new())));
+            let node = record.encode_with_data(&data);
             prop_assert_eq!(Record::parse(&node), Some((record, Bytes::from(data))));
         }
 
         #[test]
-        fn anything_can_be_in_the_node(data: Vec<u8>, record in records(), at in 0_usize..200) {
+        fn parse_never_panics_on_arbitrary_bytes(data: Vec<u8>, record in records(), len in 0_usize..200) {
             prop_assert_eq!(Record::parse(&Bytes::from(data.clone())), None);
             let mut text = record.to_string().into_bytes();
-            text.truncate(at);
+            text.truncate(len);
             text.extend(data);
             drop(Record::parse(&Bytes::from(text)));
         }
     }
 
     #[test]
-    fn reasons_are_one_line_of_limited_length() {
-        assert_eq!(one_line("none\nleft"), "none left");
-        let long = one_line(&"é".repeat(MAX_REASON));
-        assert_eq!(long.len(), MAX_REASON);
+    fn reason_is_flattened_to_one_line_and_truncated() {
+        assert_eq!(sanitize_reason("none\nleft"), "none left");
+        let long = sanitize_reason(&"é".repeat(MAX_REASON_BYTES));
+        assert_eq!(long.len(), MAX_REASON_BYTES);
     }
 
     #[test]
-    fn the_text_is_as_the_page_says() {
-        let page = include_str!("record.rs");
-        let shown: String = page
+    fn format_matches_module_doc_example() {
+        let source = include_str!("record.rs");
+        let example: String = source
             .lines()
             .skip_while(|line| *line != "//! ```text")
             .skip(1)
             .take_while(|line| *line != "//! ```")
             .map(|line| format!("{}\n", &line[4..]))
             .collect();
-        let (record, _) = Record::parse(&Bytes::from(shown.clone())).unwrap();
-        assert_eq!(record.to_string(), shown);
+        let (record, _) = Record::parse(&Bytes::from(example.clone())).unwrap();
+        assert_eq!(record.to_string(), example);
         assert_eq!(
-            record.decided().unwrap().to_string(),
+            record.to_decision().unwrap().to_string(),
             "aborted: stock said no: 2 apples are left"
         );
     }

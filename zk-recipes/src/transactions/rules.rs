@@ -2,34 +2,34 @@
 //!
 //! Each step is the same when it is done twice, so whoever did not hear an answer reads and asks again.
 
-use super::record::{Decision, Record, Vote, one_line};
+use super::record::{Decision, Record, Vote, sanitize_reason};
 
 /// What somebody wants of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Wish<'w> {
+pub(super) enum Event<'w> {
     /// A participant votes yes, or no with a reason.
     Vote {
-        by: &'w str,
-        refusal: Option<&'w str>,
+        participant: &'w str,
+        abort_reason: Option<&'w str>,
     },
     /// The time limit is over by somebody's clock.
-    TimeIsOver,
+    Timeout,
 }
 
 /// What is to be done for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum Transition {
     /// Write this, if nothing was written since. All participants are told if it has a decision, otherwise the one who voted.
     Write(Record),
     /// Nothing: it is so, or it comes too late and the decision counts.
-    Nothing,
+    Unchanged,
     /// This participant has said yes before, and others rely on it; or it is none.
-    Refuse,
+    Reject,
 }
 
 /// What a participant has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum ParticipantAction {
     Vote,
     /// Wait for the votes of others, or for the end of the time.
     Wait,
@@ -38,49 +38,52 @@ pub(super) enum Need {
 }
 
 impl Record {
-    pub(super) fn after(&self, wish: Wish<'_>) -> Step {
-        let is_open = self.decision.is_none();
+    pub(super) fn transition(&self, event: Event<'_>) -> Transition {
+        let is_undecided = self.decision.is_none();
         let mut next = self.clone();
-        match wish {
-            Wish::TimeIsOver if is_open => next.decision = Some(Decision::Abort(None)),
-            Wish::TimeIsOver => return Step::Nothing,
-            Wish::Vote { by, refusal } => {
-                let vote = if refusal.is_some() {
+        match event {
+            Event::Timeout if is_undecided => next.decision = Some(Decision::Abort(None)),
+            Event::Timeout => return Transition::Unchanged,
+            Event::Vote {
+                participant,
+                abort_reason,
+            } => {
+                let vote = if abort_reason.is_some() {
                     Vote::No
                 } else {
                     Vote::Yes
                 };
-                match next.votes.get_mut(by) {
-                    Some(cast) if *cast == Vote::Asked && is_open => *cast = vote,
+                match next.votes.get_mut(participant) {
+                    Some(cast) if *cast == Vote::Pending && is_undecided => *cast = vote,
                     // A yes after a no comes too late as well: nobody relies on a no.
-                    Some(Vote::Asked | Vote::No) => return Step::Nothing,
-                    Some(Vote::Yes) if vote == Vote::Yes => return Step::Nothing,
-                    _ => return Step::Refuse,
+                    Some(Vote::Pending | Vote::No) => return Transition::Unchanged,
+                    Some(Vote::Yes) if vote == Vote::Yes => return Transition::Unchanged,
+                    _ => return Transition::Reject,
                 }
-                if let Some(reason) = refusal {
-                    next.decision = Some(Decision::Abort(Some(one_line(reason))));
+                if let Some(reason) = abort_reason {
+                    next.decision = Some(Decision::Abort(Some(sanitize_reason(reason))));
                 } else if next.votes.values().all(|vote| *vote == Vote::Yes) {
                     next.decision = Some(Decision::Commit);
                 }
             }
         }
-        Step::Write(next)
+        Transition::Write(next)
     }
 
     /// Who has to be told of what was written for this wish.
-    pub(super) fn told<'r>(&'r self, wish: Wish<'r>) -> Vec<&'r str> {
-        match wish {
-            Wish::Vote { by, .. } if self.decision.is_none() => vec![by],
+    pub(super) fn participants_to_notify<'r>(&'r self, event: Event<'r>) -> Vec<&'r str> {
+        match event {
+            Event::Vote { participant, .. } if self.decision.is_none() => vec![participant],
             _ => self.votes.keys().map(String::as_str).collect(),
         }
     }
 
     /// What this participant has to do, if this is what its node says.
-    pub(super) fn need(&self, participant: &str) -> Need {
+    pub(super) fn next_action(&self, participant: &str) -> ParticipantAction {
         match self.votes.get(participant) {
-            _ if self.decision.is_some() => Need::Apply,
-            Some(Vote::Asked) => Need::Vote,
-            _ => Need::Wait,
+            _ if self.decision.is_some() => ParticipantAction::Apply,
+            Some(Vote::Pending) => ParticipantAction::Vote,
+            _ => ParticipantAction::Wait,
         }
     }
 }

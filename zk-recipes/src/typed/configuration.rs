@@ -14,21 +14,21 @@ use tokio::task::AbortHandle;
 use zk_client::{Client, CreateMode, ErrorCode, IntoPath, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::change::{Step, done, steps};
-use super::keys::{Content, read};
+use super::deserializer::{Content, from_tree};
+use super::plan::{Op, plan, simulate};
 use crate::error::{Error, ErrorKind};
-use crate::kit::mirror::difference::Difference;
-use crate::kit::mirror::tree::Tree;
-use crate::kit::mirror::{CacheState, Mirror, MirrorWatcher, Scope};
-use crate::kit::node::MAX_DATA;
-use crate::kit::receipt::Receipts;
-use crate::kit::series::{Series, stream};
-use crate::kit::views::patient;
+use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::commit_marker::CommitMarkers;
+use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::tree_cache::diff::TreeDiff;
+use crate::kit::tree_cache::tree::Tree;
+use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
 /// How far below the path nodes count: as far as JSON may be nested.
-const DEPTH: usize = 127;
+const MAX_DEPTH: usize = 127;
 /// How often a change may fail in the same way. What is in its way is nothing that this client can see then.
-const SAME_CONFLICTS: u32 = 3;
+const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 
 /// The configuration of a service, shared by all who use it: the nodes below a path, as one value of the type `T`. Reading it asks no server. It
 /// follows what others write, through lost connections and sessions.
@@ -81,26 +81,26 @@ const SAME_CONFLICTS: u32 = 3;
 /// as one, once a server has answered between two changes; so do not keep something here that is written all the time.
 ///
 /// When the nodes do not make a `T`, because somebody has written something wrong, [`get`](Self::get) goes on with the last value that was good, and
-/// [`problem`](Self::problem), the stream and a warning in the log say which node is to blame.
+/// [`last_error`](Self::last_error), the stream and a warning in the log say which node is to blame.
 ///
 /// A clone is the same instance. It ends with the last of them, and is a handle of its client, which ends with the last of those.
 #[must_use = "a configuration that is dropped ends"]
 #[derive(Debug)]
 pub struct Configuration<T> {
     inner: Arc<Inner>,
-    calls: mpsc::UnboundedSender<Caller<T>>,
-    told: watch::Receiver<Told<T>>,
+    fetch_tx: mpsc::UnboundedSender<FetchReply<T>>,
+    published: watch::Receiver<Published<T>>,
 }
 
 /// Waits for a value that has everything that was done before.
-type Caller<T> = oneshot::Sender<Result<Arc<T>, Error>>;
+type FetchReply<T> = oneshot::Sender<Result<Arc<T>, Error>>;
 
 impl<T> Clone for Configuration<T> {
     fn clone(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
-            calls: self.calls.clone(),
-            told: self.told.clone(),
+            fetch_tx: self.fetch_tx.clone(),
+            published: self.published.clone(),
         }
     }
 }
@@ -109,9 +109,9 @@ impl<T> Clone for Configuration<T> {
 struct Inner {
     /// It waits for a connection.
     client: Client,
-    mirror: Mirror,
+    tree_cache: TreeCache,
     /// Below the topmost node.
-    receipts: Receipts,
+    commit_markers: CommitMarkers,
     task: AbortHandle,
 }
 
@@ -123,50 +123,50 @@ impl Drop for Inner {
 
 /// What the task says.
 #[derive(Debug)]
-struct Told<T> {
+struct Published<T> {
     /// The last one.
-    good: Option<Arc<T>>,
+    last_good: Option<Arc<T>>,
     /// Why it is not the newest.
-    problem: Option<Error>,
+    last_error: Option<Error>,
 }
 
-impl<T> Clone for Told<T> {
+impl<T> Clone for Published<T> {
     fn clone(&self) -> Self {
         Self {
-            good: self.good.clone(),
-            problem: self.problem.clone(),
+            last_good: self.last_good.clone(),
+            last_error: self.last_error.clone(),
         }
     }
 }
 
-impl<T> Told<T> {
+impl<T> Published<T> {
     /// The newest, whatever it is; `None` before the first.
-    fn newest(&self) -> Option<Result<Arc<T>, Error>> {
-        let good = || self.good.clone().map(Ok);
-        self.problem.clone().map(Err).or_else(good)
+    fn latest(&self) -> Option<Result<Arc<T>, Error>> {
+        let last_good = || self.last_good.clone().map(Ok);
+        self.last_error.clone().map(Err).or_else(last_good)
     }
 }
 
 impl<T> Configuration<T> {
     /// The topmost node.
     pub fn path(&self) -> ZPath<'_> {
-        self.inner.mirror.watcher().path().as_path()
+        self.inner.tree_cache.watcher().path().as_path()
     }
 
     /// The last value that was good; `None` before the first.
     pub fn get(&self) -> Option<Arc<T>> {
-        self.told.borrow().good.clone()
+        self.published.borrow().last_good.clone()
     }
 
     /// Why [`get`](Self::get) does not have what is on the server: the last change made no `T`, or the server refuses that the nodes be read.
     /// `None` if it has.
-    pub fn problem(&self) -> Option<Error> {
-        self.told.borrow().problem.clone()
+    pub fn last_error(&self) -> Option<Error> {
+        self.published.borrow().last_error.clone()
     }
 
     /// Whether it follows the server at this moment.
     pub fn state(&self) -> CacheState {
-        self.inner.mirror.watcher().state()
+        self.inner.tree_cache.watcher().state()
     }
 
     /// The value with everything that was written before this was called, by whatever client. It asks the server. A service begins with it, and looks
@@ -174,17 +174,19 @@ impl<T> Configuration<T> {
     ///
     /// # Errors
     ///
-    /// As [`problem`](Self::problem): [`BadValue`](ErrorKind::BadValue), with the path of the node that is to blame, or of the one that lacks a key;
+    /// As [`last_error`](Self::last_error): [`Deserialize`](ErrorKind::Deserialize), with the path of the node that is to blame, or of the one that lacks a key;
     /// [`Request`](ErrorKind::Request); [`Closed`](ErrorKind::Closed). It goes on following the nodes, so this can be called again.
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub async fn newest(&self) -> Result<Arc<T>, Error> {
-        let (caller, newest) = oneshot::channel();
+    pub async fn fetch_latest(&self) -> Result<Arc<T>, Error> {
+        let (reply_tx, reply_rx) = oneshot::channel();
         // A task that is gone drops the caller.
-        let _ = self.calls.send(caller);
-        newest.await.unwrap_or_else(|_| Err(closed(self.path())))
+        let _ = self.fetch_tx.send(reply_tx);
+        reply_rx
+            .await
+            .unwrap_or_else(|_| Err(closed_error(self.path())))
     }
 
     /// Follows the configuration: a stream of one's own that yields the present value first, and then each that follows. Values that are over before
@@ -195,12 +197,12 @@ impl<T> Configuration<T> {
     where
         T: Send + Sync + 'static,
     {
-        let mut told = self.told.clone();
-        if told.borrow_and_update().newest().is_some() {
-            told.mark_changed();
+        let mut published = self.published.clone();
+        if published.borrow_and_update().latest().is_some() {
+            published.mark_changed();
         }
         ConfigurationChanges {
-            items: Series::new(told, |told| Box::pin(next_value(told))),
+            items: Unfold::new(published, |published| Box::pin(next_value(published))),
         }
     }
 }
@@ -219,28 +221,29 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         let path = path.into_path();
         let path =
             ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?;
-        let scope = Scope {
+        let scope = CacheScope {
             path: path.clone(),
-            depth: DEPTH,
-            has_data: true,
-            keeps_replaced: false,
+            max_depth: MAX_DEPTH,
+            cache_data: true,
+            keep_replaced: false,
         };
-        let mirror = Mirror::start(client, scope);
-        let (tells, told) = watch::channel(Told {
-            good: None,
-            problem: None,
+        let tree_cache = TreeCache::start(client, scope);
+        let (publisher, published) = watch::channel(Published {
+            last_good: None,
+            last_error: None,
         });
-        let (calls, called) = mpsc::unbounded_channel();
-        let client = patient(client);
+        let (fetch_tx, fetch_rx) = mpsc::unbounded_channel();
+        let client = with_unlimited_retry(client);
         Ok(Self {
             inner: Arc::new(Inner {
-                task: tokio::spawn(follow(mirror.clone(), tells, called)).abort_handle(),
-                receipts: Receipts::new(client.clone(), path),
-                mirror,
+                task: tokio::spawn(run_publisher(tree_cache.clone(), publisher, fetch_rx))
+                    .abort_handle(),
+                commit_markers: CommitMarkers::new(client.clone(), path),
+                tree_cache,
                 client,
             }),
-            calls,
-            told,
+            fetch_tx,
+            published,
         })
     }
 
@@ -253,12 +256,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// # Errors
     ///
-    /// * [`BadValue`](ErrorKind::BadValue): the nodes make no `T`, so there is nothing to change. Mend the one that is named, for example with a
+    /// * [`Deserialize`](ErrorKind::Deserialize): the nodes make no `T`, so there is nothing to change. Mend the one that is named, for example with a
     ///   [`Node`](super::Node).
-    /// * [`Unwritable`](ErrorKind::Unwritable), [`BadName`](ErrorKind::BadName) and [`BadPath`](ErrorKind::BadPath): the new value cannot be written as
+    /// * [`Serialize`](ErrorKind::Serialize), [`BadName`](ErrorKind::BadName) and [`BadPath`](ErrorKind::BadPath): the new value cannot be written as
     ///   JSON, or not be read again, or a key of it cannot be the name of a node.
     /// * [`TooLarge`](ErrorKind::TooLarge): what is different is too much for one transaction.
-    /// * [`InTheWay`](ErrorKind::InTheWay): an ephemeral node has the name of a new key.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): an ephemeral node has the name of a new key.
     /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an outcome; [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32
     ///   times.
     ///
@@ -272,16 +275,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// *Unknown outcome*: the configuration may be changed.
     pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<T, Error> {
-        let mut attempts = Attempts::default();
+        let mut conflicts = ConflictCounter::default();
         loop {
-            let mirror = &self.inner.mirror;
-            let tree = settled(mirror, &mut mirror.watcher().clone()).await?;
-            let mut value = read(&tree)?;
-            let old = self.json(&value)?;
+            let tree_cache = &self.inner.tree_cache;
+            let tree = consistent_snapshot(tree_cache, &mut tree_cache.watcher().clone()).await?;
+            let mut value = from_tree(&tree)?;
+            let old = self.to_json(&value)?;
             change(&mut value);
-            let steps = steps(&tree, Some(&old), &self.json(&value)?)?;
-            self.check(&tree, &steps)?;
-            if self.commit(&tree, steps, &mut attempts).await? {
+            let ops = plan(&tree, Some(&old), &self.to_json(&value)?)?;
+            self.check_readable(&tree, &ops)?;
+            if self.commit(&tree, ops, &mut conflicts).await? {
                 return Ok(value);
             }
         }
@@ -297,45 +300,45 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// *Unknown outcome*: the nodes may be there.
     pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
-        let (new, mut attempts) = (self.json(value)?, Attempts::default());
+        let (new, mut conflicts) = (self.to_json(value)?, ConflictCounter::default());
         loop {
-            self.inner.mirror.catch_up().await?;
-            let tree = self.inner.mirror.watcher().with(Tree::clone);
-            if !matches!(Content::of(tree.top()), Content::Nothing) {
+            self.inner.tree_cache.sync().await?;
+            let tree = self.inner.tree_cache.watcher().with_tree(Tree::clone);
+            if !matches!(Content::from_entry(tree.root()), Content::Empty) {
                 return Ok(false);
             }
-            if tree.top().is_none() {
-                self.make_parent().await?;
+            if tree.root().is_none() {
+                self.create_parent().await?;
             }
-            let steps = steps(&tree, None, &new)?;
-            self.check(&tree, &steps)?;
-            if self.commit(&tree, steps, &mut attempts).await? {
+            let ops = plan(&tree, None, &new)?;
+            self.check_readable(&tree, &ops)?;
+            if self.commit(&tree, ops, &mut conflicts).await? {
                 return Ok(true);
             }
         }
     }
 
-    fn json(&self, value: &T) -> Result<serde_json::Value, Error> {
+    fn to_json(&self, value: &T) -> Result<serde_json::Value, Error> {
         serde_json::to_value(value).map_err(|error| {
-            let kind = ErrorKind::Unwritable(error.to_string().into());
+            let kind = ErrorKind::Serialize(error.to_string().into());
             Error::new(self.path().as_str(), kind)
         })
     }
 
     /// Whether others can read what is to be written. A number that is infinite, for example, is null in JSON. Once such a thing is written nobody can
     /// change anything, because there is nothing to begin with.
-    fn check(&self, tree: &Tree, steps: &[Step]) -> Result<(), Error> {
-        if !steps.iter().any(Step::writes) {
+    fn check_readable(&self, tree: &Tree, ops: &[Op]) -> Result<(), Error> {
+        if !ops.iter().any(Op::is_write) {
             return Ok(());
         }
-        let reads = read::<T>(&done(tree, steps));
-        reads.map(drop).map_err(|error| {
-            let why = match error.kind() {
-                ErrorKind::BadValue(why) => why.clone(),
+        let parsed = from_tree::<T>(&simulate(tree, ops));
+        parsed.map(drop).map_err(|error| {
+            let reason = match error.kind() {
+                ErrorKind::Deserialize(reason) => reason.clone(),
                 _ => return error,
             };
-            let why = format!("nobody could read what it would be then: {why}");
-            Error::new(error.path(), ErrorKind::Unwritable(why.into()))
+            let reason = format!("nobody could read what it would be then: {reason}");
+            Error::new(error.path(), ErrorKind::Serialize(reason.into()))
         })
     }
 
@@ -343,56 +346,58 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     async fn commit(
         &self,
         tree: &Tree,
-        steps: Vec<Step>,
-        attempts: &mut Attempts,
+        ops: Vec<Op>,
+        conflicts: &mut ConflictCounter,
     ) -> Result<bool, Error> {
         let (path, client) = (self.path(), &self.inner.client);
-        let (bytes, limit) = (steps.iter().map(Step::len).sum(), MAX_DATA);
+        let (bytes, limit) = (ops.iter().map(Op::data_len).sum(), MAX_DATA_BYTES);
         if bytes > limit {
             let kind = ErrorKind::TooLarge { bytes, limit };
             return Err(Error::new(path.as_str(), kind));
         }
-        let czxid = tree.top().map(|top| top.record.stat().czxid);
-        let mut doubt = None;
+        let czxid = tree.root().map(|root| root.record.stat().czxid);
+        let mut unknown_outcome = None;
         let error = loop {
             let add = |multi: &mut zk_client::Multi<'_>| {
-                steps.iter().for_each(|step| step.add_to(multi));
+                ops.iter().for_each(|op| op.add_to(multi));
             };
-            let done = if steps.iter().any(Step::writes) {
-                self.inner.receipts.commit_fenced(czxid, add).await
+            let result = if ops.iter().any(Op::is_write) {
+                self.inner.commit_markers.commit_fenced(czxid, add).await
             } else {
                 let mut multi = client.multi();
                 add(&mut multi);
                 multi.commit().await.map(|_| true).map_err(Into::into)
             };
-            match done {
+            match result {
                 Ok(true) => return Ok(true),
                 // The top node was deleted after it was read.
                 Ok(false) => {
-                    return doubt.map_or(Ok(false), |doubt| Err(Error::of_write(path, doubt)));
+                    return unknown_outcome.map_or(Ok(false), |unknown_outcome| {
+                        Err(Error::from_write(path, unknown_outcome))
+                    });
                 }
                 // The session has ended. Each step that writes needs what is not so any more once it was done: where all can be done now, they were
                 // not.
                 Err(error) if error.outcome() == Outcome::Unknown => {
-                    doubt.get_or_insert(error);
+                    unknown_outcome.get_or_insert(error);
                 }
                 Err(error) => break error,
             }
         };
-        if doubt.is_none() && is_conflict(&error) && attempts.is_worth_another(steps) {
+        if unknown_outcome.is_none() && is_conflict(&error) && conflicts.should_retry(ops) {
             return Ok(false);
         }
-        Err(Error::of_write(path, doubt.unwrap_or(error)))
+        Err(Error::from_write(path, unknown_outcome.unwrap_or(error)))
     }
 
-    async fn make_parent(&self) -> Result<(), Error> {
+    async fn create_parent(&self) -> Result<(), Error> {
         let Some(parent) = self.path().parent().filter(|parent| !parent.is_root()) else {
             return Ok(());
         };
         let create = self.inner.client.create(parent, "");
         let create = create.mode(CreateMode::Container).with_container_parents();
         match create.idempotent().send().await {
-            Err(error) if !error.is_node_exists() => Err(Error::failed(self.path(), error)),
+            Err(error) if !error.is_node_exists() => Err(Error::from_client(self.path(), error)),
             _ => Ok(()),
         }
     }
@@ -400,106 +405,114 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
 
 /// Whether something is not as the steps need it.
 fn is_conflict(error: &zk_client::Error) -> bool {
-    let is_other = [ErrorCode::NOT_EMPTY, ErrorCode::NO_CHILDREN_FOR_EPHEMERALS];
+    let conflict_codes = [ErrorCode::NOT_EMPTY, ErrorCode::NO_CHILDREN_FOR_EPHEMERALS];
     error.is_bad_version()
         || error.is_no_node()
         || error.is_node_exists()
-        || error.code().is_some_and(|code| is_other.contains(&code))
+        || error
+            .code()
+            .is_some_and(|code| conflict_codes.contains(&code))
 }
 
 /// How often the same steps have failed.
 #[derive(Default)]
-struct Attempts {
-    steps: Vec<Step>,
-    failed: u32,
+struct ConflictCounter {
+    ops: Vec<Op>,
+    count: u32,
 }
 
-impl Attempts {
-    fn is_worth_another(&mut self, steps: Vec<Step>) -> bool {
-        if self.steps != steps {
-            *self = Self { steps, failed: 0 };
+impl ConflictCounter {
+    fn should_retry(&mut self, ops: Vec<Op>) -> bool {
+        if self.ops != ops {
+            *self = Self { ops, count: 0 };
         }
-        self.failed += 1;
-        self.failed < SAME_CONFLICTS
+        self.count += 1;
+        self.count < MAX_IDENTICAL_CONFLICTS
     }
 }
 
-fn closed(path: ZPath<'_>) -> Error {
+fn closed_error(path: ZPath<'_>) -> Error {
     Error::new(path.as_str(), ErrorKind::Closed)
 }
 
 /// Whether two states have the same keys, written by the same transactions.
-fn has_same_keys(one: &Tree, other: &Tree) -> bool {
-    let Difference { deleted, set } = Difference::between(one, other);
+fn has_same_keys(a: &Tree, b: &Tree) -> bool {
+    let TreeDiff {
+        deleted,
+        upserted: set,
+    } = TreeDiff::between(a, b);
     let mut nodes = deleted.iter().chain(set.iter().map(|(_, new)| new));
     nodes.all(|node| node.stat().ephemeral_owner.0 != 0)
 }
 
 /// A state that the server had, with everything that was done before.
-async fn settled(mirror: &Mirror, watcher: &mut MirrorWatcher) -> Result<Tree, Error> {
-    let mut tree = watcher.look().tree;
+async fn consistent_snapshot(
+    tree_cache: &TreeCache,
+    watcher: &mut TreeCacheWatcher,
+) -> Result<Tree, Error> {
+    let mut tree = watcher.snapshot().tree;
     loop {
-        mirror.catch_up().await?;
-        let now = watcher.look().tree;
-        if has_same_keys(&tree, &now) {
-            return Ok(now);
+        tree_cache.sync().await?;
+        let current = watcher.snapshot().tree;
+        if has_same_keys(&tree, &current) {
+            return Ok(current);
         }
-        tree = now;
+        tree = current;
     }
 }
 
 /// Tells each state as a value, until the client is closed.
-async fn follow<T: DeserializeOwned>(
-    mirror: Mirror,
-    told: watch::Sender<Told<T>>,
-    mut calls: mpsc::UnboundedReceiver<Caller<T>>,
+async fn run_publisher<T: DeserializeOwned>(
+    tree_cache: TreeCache,
+    publisher: watch::Sender<Published<T>>,
+    mut fetch_rx: mpsc::UnboundedReceiver<FetchReply<T>>,
 ) {
-    let mut watcher = mirror.watcher().clone();
-    let (mut known, mut caller) = (None, None);
+    let mut watcher = tree_cache.watcher().clone();
+    let (mut last_tree, mut reply_tx) = (None, None);
     loop {
-        match settled(&mirror, &mut watcher).await {
+        match consistent_snapshot(&tree_cache, &mut watcher).await {
             Ok(tree) => {
-                let is_new = |known: &Tree| !has_same_keys(known, &tree);
-                if known.as_ref().is_none_or(is_new) {
-                    tell(&told, read(&tree));
+                let is_new = |last_tree: &Tree| !has_same_keys(last_tree, &tree);
+                if last_tree.as_ref().is_none_or(is_new) {
+                    publish(&publisher, from_tree(&tree));
                 }
-                known = Some(tree);
+                last_tree = Some(tree);
             }
             Err(error) => {
-                tell(&told, Err(error));
-                known = None;
+                publish(&publisher, Err(error));
+                last_tree = None;
             }
         }
-        if let Some((caller, newest)) = caller.take().zip(told.borrow().newest()) {
+        if let Some((reply_tx, latest)) = reply_tx.take().zip(publisher.borrow().latest()) {
             // Whoever does not wait any more need not know.
-            let _: Result<_, _> = Caller::send(caller, newest);
+            let _: Result<_, _> = FetchReply::send(reply_tx, latest);
         }
-        let goes_on = tokio::select! {
+        let is_running = tokio::select! {
             biased;
-            call = calls.recv() => {
-                caller = call;
-                caller.is_some()
+            request = fetch_rx.recv() => {
+                reply_tx = request;
+                reply_tx.is_some()
             }
             changed = watcher.changed() => changed,
         };
-        if !goes_on {
+        if !is_running {
             // The mirror has ended with the client.
-            return tell(&told, Err(closed(watcher.path().as_path())));
+            return publish(&publisher, Err(closed_error(watcher.path().as_path())));
         }
     }
 }
 
-fn tell<T>(told: &watch::Sender<Told<T>>, newest: Result<T, Error>) {
-    match newest {
+fn publish<T>(publisher: &watch::Sender<Published<T>>, latest: Result<T, Error>) {
+    match latest {
         Ok(value) => {
-            told.send_replace(Told {
-                good: Some(Arc::new(value)),
-                problem: None,
+            publisher.send_replace(Published {
+                last_good: Some(Arc::new(value)),
+                last_error: None,
             });
         }
         Err(error) => {
             tracing::warn!(%error, "a configuration stays as it was");
-            told.send_modify(|told| told.problem = Some(error));
+            publisher.send_modify(|published| published.last_error = Some(error));
         }
     }
 }
@@ -509,7 +522,7 @@ fn tell<T>(told: &watch::Sender<Told<T>>, newest: Result<T, Error>) {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ConfigurationChanges<T> {
-    items: Series<watch::Receiver<Told<T>>, Result<Arc<T>, Error>>,
+    items: Unfold<watch::Receiver<Published<T>>, Result<Arc<T>, Error>>,
 }
 
 stream! {
@@ -518,9 +531,9 @@ stream! {
 }
 
 async fn next_value<T>(
-    mut told: watch::Receiver<Told<T>>,
-) -> Option<(Result<Arc<T>, Error>, watch::Receiver<Told<T>>)> {
-    told.changed().await.ok()?;
-    let newest = told.borrow_and_update().newest()?;
-    Some((newest, told))
+    mut published: watch::Receiver<Published<T>>,
+) -> Option<(Result<Arc<T>, Error>, watch::Receiver<Published<T>>)> {
+    published.changed().await.ok()?;
+    let latest = published.borrow_and_update().latest()?;
+    Some((latest, published))
 }

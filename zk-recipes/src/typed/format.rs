@@ -46,14 +46,14 @@ pub trait Format<T>: Clone + Send + Sync + 'static {
     /// # Errors
     ///
     /// It cannot be written.
-    fn write(&self, value: &T) -> Result<Vec<u8>, Self::Error>;
+    fn serialize(&self, value: &T) -> Result<Vec<u8>, Self::Error>;
 
     /// The value of these bytes.
     ///
     /// # Errors
     ///
     /// They are not those of such a value.
-    fn read(&self, data: &[u8]) -> Result<T, Self::Error>;
+    fn deserialize(&self, data: &[u8]) -> Result<T, Self::Error>;
 }
 
 /// Values as JSON, in one line.
@@ -64,11 +64,11 @@ pub struct Json;
 impl<T: Serialize + DeserializeOwned> Format<T> for Json {
     type Error = serde_json::Error;
 
-    fn write(&self, value: &T) -> Result<Vec<u8>, serde_json::Error> {
+    fn serialize(&self, value: &T) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(value)
     }
 
-    fn read(&self, data: &[u8]) -> Result<T, serde_json::Error> {
+    fn deserialize(&self, data: &[u8]) -> Result<T, serde_json::Error> {
         serde_json::from_slice(data)
     }
 }

@@ -12,9 +12,9 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::format::{Format, Json};
 use crate::error::{Error, ErrorKind};
-use crate::kit::series::{Series, stream};
-use crate::kit::until;
-use crate::kit::views::patient;
+use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::wait_until;
 use crate::values::DistributedAtomicValue;
 
 /// A node that holds a value of the type `T`: as JSON, or in another [`Format`].
@@ -54,7 +54,7 @@ pub struct Node<T, F = Json> {
     /// It waits for a connection.
     client: Client,
     format: F,
-    of: PhantomData<fn() -> T>,
+    value_type: PhantomData<fn() -> T>,
 }
 
 impl<T> Node<T>
@@ -84,9 +84,9 @@ impl<T, F: Format<T>> Node<T, F> {
     ) -> Result<Self, Error> {
         Ok(Self {
             value: DistributedAtomicValue::new(client, path)?,
-            client: patient(client),
+            client: with_unlimited_retry(client),
             format,
-            of: PhantomData,
+            value_type: PhantomData,
         })
     }
 
@@ -99,14 +99,14 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// # Errors
     ///
-    /// [`BadValue`](ErrorKind::BadValue): the node holds something else; [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// [`Deserialize`](ErrorKind::Deserialize): the node holds something else; [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
     ///
     /// Safe.
     pub async fn get(&self) -> Result<Option<T>, Error> {
         let data = self.value.get().await?;
-        data.map(|data| read(&self.format, self.path(), &data))
+        data.map(|data| deserialize(&self.format, self.path(), &data))
             .transpose()
     }
 
@@ -120,7 +120,7 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// *Unknown outcome*: the value may be set.
     pub async fn set(&self, value: &T) -> Result<(), Error> {
-        self.value.set(self.write(value)?).await
+        self.value.set(self.serialize(value)?).await
     }
 
     /// Creates the node with this value; false if there is one.
@@ -133,7 +133,7 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// *Unknown outcome*: the node may be created.
     pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
-        self.value.initialize(self.write(value)?).await
+        self.value.initialize(self.serialize(value)?).await
     }
 
     /// Changes the value, and returns it as it is then; `None` if there is no node. `change` is called again with the newer value if somebody else
@@ -162,8 +162,8 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// # Errors
     ///
-    /// [`BadValue`](ErrorKind::BadValue): the node holds something else, which [`set`](Self::set) replaces;
-    /// [`Unwritable`](ErrorKind::Unwritable); [`TooLarge`](ErrorKind::TooLarge); [`Closed`](ErrorKind::Closed);
+    /// [`Deserialize`](ErrorKind::Deserialize): the node holds something else, which [`set`](Self::set) replaces;
+    /// [`Serialize`](ErrorKind::Serialize); [`TooLarge`](ErrorKind::TooLarge); [`Closed`](ErrorKind::Closed);
     /// [`Request`](ErrorKind::Request), with an [outcome](DistributedAtomicValue#lost-replies);
     /// [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
     ///
@@ -175,11 +175,11 @@ impl<T, F: Format<T>> Node<T, F> {
         mut change: impl FnMut(Option<T>) -> Option<T>,
     ) -> Result<Option<T>, Error> {
         let mut new = None;
-        let updated = self.value.update(|now| {
-            let value = now.map(|now| read(&self.format, self.path(), now));
+        let updated = self.value.update(|current| {
+            let value = current.map(|current| deserialize(&self.format, self.path(), current));
             new = change(value.transpose()?);
-            let data = new.as_ref().map(|new| self.write(new)).transpose()?;
-            Ok(data.filter(|data| now != Some(&data[..])))
+            let data = new.as_ref().map(|new| self.serialize(new)).transpose()?;
+            Ok(data.filter(|data| current != Some(&data[..])))
         });
         updated.await?;
         Ok(new)
@@ -201,41 +201,45 @@ impl<T, F: Format<T>> Node<T, F> {
     /// Follows the value: a stream that yields the present one first, and then each other one that it is changed to; `None` while there is no
     /// node. Changes that follow each other quickly are told as one.
     ///
-    /// What is no such value is told as an error of the kind [`BadValue`](ErrorKind::BadValue), and the stream goes on.
+    /// What is no such value is told as an error of the kind [`Deserialize`](ErrorKind::Deserialize), and the stream goes on.
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> NodeChanges<T, F> {
-        let source = (self.client.clone(), self.path().to_owned(), Last::Nothing);
+        let source = (
+            self.client.clone(),
+            self.path().to_owned(),
+            LastYielded::Nothing,
+        );
         NodeChanges {
             items: Items {
-                data: Series::new(source, |source| Box::pin(next_data(source))),
+                data: Unfold::new(source, |source| Box::pin(next_data(source))),
                 path: self.path().to_owned(),
                 format: self.format.clone(),
-                of: PhantomData,
+                value_type: PhantomData,
             },
         }
     }
 
-    fn write(&self, value: &T) -> Result<Bytes, Error> {
-        let unwritable =
-            |why: String| Error::new(self.path().as_str(), ErrorKind::Unwritable(why.into()));
-        let data = self.format.write(value);
-        let data = data.map_err(|error| unwritable(error.to_string()))?;
+    fn serialize(&self, value: &T) -> Result<Bytes, Error> {
+        let serialize_error =
+            |reason: String| Error::new(self.path().as_str(), ErrorKind::Serialize(reason.into()));
+        let data = self.format.serialize(value);
+        let data = data.map_err(|error| serialize_error(error.to_string()))?;
         // A number that is infinite, for example, is null in JSON.
-        match self.format.read(&data) {
+        match self.format.deserialize(&data) {
             Ok(_) => Ok(data.into()),
-            Err(error) => Err(unwritable(format!("nobody could read it: {error}"))),
+            Err(error) => Err(serialize_error(format!("nobody could read it: {error}"))),
         }
     }
 }
 
-fn read<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Result<T, Error> {
-    format.read(data).map_err(|error| {
-        let kind = ErrorKind::BadValue(format!("{error}; set it anew").into());
+fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Result<T, Error> {
+    format.deserialize(data).map_err(|error| {
+        let kind = ErrorKind::Deserialize(format!("{error}; set it anew").into());
         Error::new(path.as_str(), kind)
     })
 }
 
-/// The values of a [`Node`], one after the other. From [`Node::changes`]. An error of any kind but [`BadValue`](ErrorKind::BadValue) is the last
+/// The values of a [`Node`], one after the other. From [`Node::changes`]. An error of any kind but [`Deserialize`](ErrorKind::Deserialize) is the last
 /// item.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
@@ -249,10 +253,10 @@ stream! {
 }
 
 struct Items<T, F> {
-    data: Series<Source, Result<Option<Bytes>, Error>>,
+    data: Unfold<Source, Result<Option<Bytes>, Error>>,
     path: ZPathBuf,
     format: F,
-    of: PhantomData<fn() -> T>,
+    value_type: PhantomData<fn() -> T>,
 }
 
 impl<T, F> fmt::Debug for Items<T, F> {
@@ -265,16 +269,16 @@ impl<T, F: Format<T>> Items<T, F> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Option<T>, Error>>> {
         let data = ready!(self.data.poll_next(cx));
         Poll::Ready(data.map(|data| {
-            let value = data?.map(|data| read(&self.format, self.path.as_path(), &data));
+            let value = data?.map(|data| deserialize(&self.format, self.path.as_path(), &data));
             value.transpose()
         }))
     }
 }
 
-type Source = (Client, ZPathBuf, Last);
+type Source = (Client, ZPathBuf, LastYielded);
 
 /// What was yielded last.
-enum Last {
+enum LastYielded {
     Nothing,
     /// `None`: there was no node.
     Data(Option<Bytes>),
@@ -282,18 +286,18 @@ enum Last {
 }
 
 async fn next_data((client, path, last): Source) -> Option<(Result<Option<Bytes>, Error>, Source)> {
-    let known = match last {
-        Last::Nothing => None,
-        Last::Data(data) => Some(data),
-        Last::Error => return None,
+    let previous = match last {
+        LastYielded::Nothing => None,
+        LastYielded::Data(data) => Some(data),
+        LastYielded::Error => return None,
     };
-    let other = until::node(&client, path.as_path(), |node| {
+    let changed = wait_until::node(&client, path.as_path(), |node| {
         let data = node.map(|node| node.data.clone());
-        (known.as_ref() != Some(&data)).then_some(data)
+        (previous.as_ref() != Some(&data)).then_some(data)
     });
-    let (item, last) = match other.await {
-        Ok(data) => (Ok(data.clone()), Last::Data(data)),
-        Err(setback) => (Err(Error::setback(&path, setback)), Last::Error),
+    let (item, last) = match changed.await {
+        Ok(data) => (Ok(data.clone()), LastYielded::Data(data)),
+        Err(error) => (Err(Error::from_attempt(&path, error)), LastYielded::Error),
     };
     Some((item, (client, path, last)))
 }

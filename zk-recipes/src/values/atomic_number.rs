@@ -11,8 +11,8 @@ use crate::error::{Error, ErrorKind};
 use crate::locks::InterProcessMutex;
 
 macro_rules! number {
-    ($(#[$page:meta])* $name:ident, $number:ident) => {
-        $(#[$page])*
+    ($(#[$attr:meta])* $name:ident, $number:ident) => {
+        $(#[$attr])*
         #[derive(Clone, Debug)]
         pub struct $name {
             value: DistributedAtomicValue,
@@ -47,7 +47,7 @@ macro_rules! number {
             ///
             /// # Errors
             ///
-            /// [`NotACount`](ErrorKind::NotACount): the node holds something else; [`Closed`](ErrorKind::Closed);
+            /// [`InvalidCounter`](ErrorKind::InvalidCounter): the node holds something else; [`Closed`](ErrorKind::Closed);
             /// [`Request`](ErrorKind::Request).
             ///
             /// # Cancellation
@@ -64,7 +64,7 @@ macro_rules! number {
                     None if data.is_empty() => Ok(0),
                     None => {
                         let (bytes, needed) = (data.len(), size_of::<$number>());
-                        let kind = ErrorKind::NotACount { bytes, needed };
+                        let kind = ErrorKind::InvalidCounter { bytes, needed };
                         Err(Error::new(self.path().as_str(), kind))
                     }
                 }
@@ -76,7 +76,7 @@ macro_rules! number {
             ///
             /// # Errors
             ///
-            /// [`OutOfRange`](ErrorKind::OutOfRange) and [`NotACount`](ErrorKind::NotACount): nothing was changed;
+            /// [`OutOfRange`](ErrorKind::OutOfRange) and [`InvalidCounter`](ErrorKind::InvalidCounter): nothing was changed;
             /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an
             /// [outcome](DistributedAtomicValue#lost-replies); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
             ///

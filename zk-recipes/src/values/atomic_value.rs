@@ -11,18 +11,18 @@ use tokio::sync::Mutex;
 use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, NodeData, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use super::{ANY_VERSION, checked, fits};
+use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::Connection;
-use crate::kit::listing::child;
-use crate::kit::receipt::{Receipts, is_receipt};
-use crate::kit::views::{asking, patient};
+use crate::kit::children::child_path;
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
+use crate::kit::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
 
 /// How often somebody else may be faster before the lock is taken.
-const CONFLICTS: u32 = 3;
+const CONFLICTS_BEFORE_LOCK: u32 = 3;
 /// How long to wait for the lock before another attempt without it: whoever holds it for other work keeps nobody from a change.
-const LOCK_WAIT: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes that many clients change at the same time, each from what it was. It uses the same node as Curator's `DistributedAtomicValue`.
 ///
@@ -68,21 +68,21 @@ pub struct DistributedAtomicValue {
 struct Inner {
     client: Client,
     /// For questions that fail without a server.
-    asking: Client,
+    query_client: Client,
     path: ZPathBuf,
-    receipts: Receipts,
+    commit_markers: CommitMarkers,
     /// Whoever has it changes the value. Others of this process would only make it try again.
-    turn: Mutex<()>,
+    update_mutex: Mutex<()>,
 }
 
 /// What has to be there for a change to be made.
 #[derive(Clone, Copy, Debug)]
-enum Before {
-    Nothing,
+enum Precondition {
+    Absent,
     /// This version of the node with this czxid.
     Version(i32, Zxid),
     /// Any value.
-    Something,
+    Exists,
 }
 
 impl DistributedAtomicValue {
@@ -92,15 +92,19 @@ impl DistributedAtomicValue {
     ///
     /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let (path, client, asking) = (checked(path)?, patient(client), asking(client));
-        let receipts = Receipts::new(client.clone(), path.clone());
+        let (path, client, query_client) = (
+            parse_path(path)?,
+            with_unlimited_retry(client),
+            with_bounded_retry(client),
+        );
+        let commit_markers = CommitMarkers::new(client.clone(), path.clone());
         Ok(Self {
             inner: Arc::new(Inner {
                 client,
-                asking,
+                query_client,
                 path,
-                receipts,
-                turn: Mutex::default(),
+                commit_markers,
+                update_mutex: Mutex::default(),
             }),
             lock: None,
         })
@@ -134,10 +138,10 @@ impl DistributedAtomicValue {
     ///
     /// Safe.
     pub async fn get(&self) -> Result<Option<Bytes>, Error> {
-        match self.inner.asking.get_data(self.path()).send().await {
+        match self.inner.query_client.get_data(self.path()).send().await {
             Ok(node) => Ok(Some(node.data)),
             Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::failed(self.path(), error)),
+            Err(error) => Err(Error::from_client(self.path(), error)),
         }
     }
 
@@ -159,7 +163,7 @@ impl DistributedAtomicValue {
         &self,
         mut change: impl FnMut(Option<&[u8]>) -> Option<D>,
     ) -> Result<Option<Bytes>, Error> {
-        self.update(|now| Ok(change(now).map(IntoData::into_data)))
+        self.update(|current| Ok(change(current).map(IntoData::into_data)))
             .await
     }
 
@@ -168,28 +172,28 @@ impl DistributedAtomicValue {
         &self,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
     ) -> Result<Option<Bytes>, Error> {
-        let _turn = self.inner.turn.lock().await;
-        let (mut conflicts, mut promoted) = (0, None);
+        let _guard = self.inner.update_mutex.lock().await;
+        let (mut conflicts, mut lock_guard) = (0, None);
         loop {
-            let now = self.read().await?;
-            let Some(new) = change(now.as_ref().map(|node| &node.data[..]))? else {
+            let current = self.read().await?;
+            let Some(new) = change(current.as_ref().map(|node| &node.data[..]))? else {
                 return Ok(None);
             };
-            let before = now.map_or(Before::Nothing, |node| {
-                Before::Version(node.stat.version, node.stat.czxid)
+            let precondition = current.map_or(Precondition::Absent, |node| {
+                Precondition::Version(node.stat.version, node.stat.czxid)
             });
-            if let Before::Version(ANY_VERSION, _) = before {
+            if let Precondition::Version(ANY_VERSION, _) = precondition {
                 return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
             }
-            if self.write(before, &new).await? {
+            if self.write(precondition, &new).await? {
                 return Ok(Some(new));
             }
             conflicts += 1;
             if let Some(lock) = &self.lock
-                && conflicts >= CONFLICTS
-                && promoted.is_none()
+                && conflicts >= CONFLICTS_BEFORE_LOCK
+                && lock_guard.is_none()
             {
-                promoted = lock.acquire_timeout(LOCK_WAIT).await?;
+                lock_guard = lock.acquire_timeout(LOCK_TIMEOUT).await?;
             }
         }
     }
@@ -205,64 +209,71 @@ impl DistributedAtomicValue {
             synced.and(read)
         };
         // A server that is cut off from the others refuses the first.
-        match Connection::new(client).writing(read).await {
+        match ConnectionMonitor::new(client)
+            .retry_on_read_only(read)
+            .await
+        {
             Ok(node) => Ok(Some(node)),
             Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::failed(self.path(), error)),
+            Err(error) => Err(Error::from_client(self.path(), error)),
         }
     }
 
     /// Writes the value if what has to be there is; whether it was.
-    async fn write(&self, before: Before, new: &Bytes) -> Result<bool, Error> {
+    async fn write(&self, precondition: Precondition, new: &Bytes) -> Result<bool, Error> {
         let path = self.path();
-        let new = fits(path, new.clone())?;
-        let czxid = match before {
-            Before::Version(_, czxid) => Some(czxid),
-            Before::Nothing | Before::Something => None,
+        let new = check_size(path, new.clone())?;
+        let czxid = match precondition {
+            Precondition::Version(_, czxid) => Some(czxid),
+            Precondition::Absent | Precondition::Exists => None,
         };
-        let mut doubt = None;
+        let mut unknown_outcome = None;
         loop {
-            let written = self.inner.receipts.commit_fenced(czxid, |multi| {
+            let written = self.inner.commit_markers.commit_fenced(czxid, |multi| {
                 let new = new.clone();
-                match before {
-                    Before::Nothing => {
+                match precondition {
+                    Precondition::Absent => {
                         multi.create(path, new);
                     }
-                    Before::Version(version, _) => {
+                    Precondition::Version(version, _) => {
                         multi.set_data(path, new).version(version);
                     }
-                    Before::Something => {
+                    Precondition::Exists => {
                         multi.set_data(path, new);
                     }
                 }
             });
-            let error = match (written.await, &doubt) {
-                (Ok(false), Some(doubt)) => return Err(Error::of_write(path, Clone::clone(doubt))),
+            let error = match (written.await, &unknown_outcome) {
+                (Ok(false), Some(unknown_outcome)) => {
+                    return Err(Error::from_write(path, Clone::clone(unknown_outcome)));
+                }
                 (Ok(written), _) => return Ok(written),
                 (Err(error), _) => error,
             };
-            let is_conflict = match before {
-                Before::Nothing => error.is_node_exists(),
-                Before::Version(..) => error.is_bad_version() || error.is_no_node(),
-                Before::Something => error.is_no_node(),
+            let is_conflict = match precondition {
+                Precondition::Absent => error.is_node_exists(),
+                Precondition::Version(..) => error.is_bad_version() || error.is_no_node(),
+                Precondition::Exists => error.is_no_node(),
             };
-            match before {
+            match precondition {
                 // The session has ended. What needs a certain version, or nothing, cannot be done twice: where it can be done now, it was not.
-                Before::Nothing | Before::Version(..) if error.outcome() == Outcome::Unknown => {
-                    doubt.get_or_insert(error);
+                Precondition::Absent | Precondition::Version(..)
+                    if error.outcome() == Outcome::Unknown =>
+                {
+                    unknown_outcome.get_or_insert(error);
                 }
-                Before::Nothing if error.is_no_node() => {
-                    if let Err(error) = self.make_parent().await {
-                        return Err(Error::of_write(path, doubt.unwrap_or(error)));
+                Precondition::Absent if error.is_no_node() => {
+                    if let Err(error) = self.create_parent().await {
+                        return Err(Error::from_write(path, unknown_outcome.unwrap_or(error)));
                     }
                 }
-                _ if is_conflict && doubt.is_none() => return Ok(false),
-                _ => return Err(Error::of_write(path, doubt.unwrap_or(error))),
+                _ if is_conflict && unknown_outcome.is_none() => return Ok(false),
+                _ => return Err(Error::from_write(path, unknown_outcome.unwrap_or(error))),
             }
         }
     }
 
-    async fn make_parent(&self) -> Result<(), zk_client::Error> {
+    async fn create_parent(&self) -> Result<(), zk_client::Error> {
         let Some(parent) = self.path().parent() else {
             return Ok(());
         };
@@ -290,7 +301,7 @@ impl DistributedAtomicValue {
         new: impl IntoData,
     ) -> Result<bool, Error> {
         let (expected, new) = (expected.into_data(), new.into_data());
-        let set = self.try_update(|now| (now == Some(&expected[..])).then(|| new.clone()));
+        let set = self.try_update(|current| (current == Some(&expected[..])).then(|| new.clone()));
         Ok(set.await?.is_some())
     }
 
@@ -304,8 +315,8 @@ impl DistributedAtomicValue {
     ///
     /// *Unknown outcome*: the node may be created.
     pub async fn initialize(&self, value: impl IntoData) -> Result<bool, Error> {
-        let _turn = self.inner.turn.lock().await;
-        self.write(Before::Nothing, &value.into_data()).await
+        let _guard = self.inner.update_mutex.lock().await;
+        self.write(Precondition::Absent, &value.into_data()).await
     }
 
     /// Sets the value, whatever it was.
@@ -320,9 +331,9 @@ impl DistributedAtomicValue {
     #[doc(alias = "forceSet")]
     pub async fn set(&self, value: impl IntoData) -> Result<(), Error> {
         let value = value.into_data();
-        let _turn = self.inner.turn.lock().await;
-        while !self.write(Before::Something, &value).await?
-            && !self.write(Before::Nothing, &value).await?
+        let _guard = self.inner.update_mutex.lock().await;
+        while !self.write(Precondition::Exists, &value).await?
+            && !self.write(Precondition::Absent, &value).await?
         {}
         Ok(())
     }
@@ -339,35 +350,35 @@ impl DistributedAtomicValue {
     ///
     /// *Unknown outcome*: the node may be deleted.
     pub async fn delete(&self) -> Result<bool, Error> {
-        let _turn = self.inner.turn.lock().await;
+        let _guard = self.inner.update_mutex.lock().await;
         let (client, path) = (&self.inner.client, self.path());
-        let mut first = None;
+        let mut first_czxid = None;
         loop {
             let Some(node) = self.read().await? else {
-                return Ok(first.is_some());
+                return Ok(first_czxid.is_some());
             };
-            let created = node.stat.czxid;
-            if *first.get_or_insert(created) != created {
+            let czxid = node.stat.czxid;
+            if *first_czxid.get_or_insert(czxid) != czxid {
                 return Ok(true);
             }
-            let below = match client.get_children(path).send().await {
+            let child_names = match client.get_children(path).send().await {
                 Ok(children) => children.names,
                 Err(error) if error.is_no_node() => continue,
-                Err(error) => return Err(Error::failed(path, error)),
+                Err(error) => return Err(Error::from_client(path, error)),
             };
             let mut multi = client.multi();
-            for name in below.iter().filter(|name| is_receipt(name)) {
-                multi.delete(child(path, name));
+            for name in child_names.iter().filter(|name| is_commit_marker(name)) {
+                multi.delete(child_path(path, name));
             }
             multi.delete(path);
             let Err(failed) = multi.commit().await else {
                 return Ok(true);
             };
             let error = failed.error();
-            let is_mixed = below.iter().any(|name| !is_receipt(name));
-            let is_other = error.code() == Some(ErrorCode::NOT_EMPTY) && !is_mixed;
-            if error.outcome() != Outcome::Unknown && !error.is_no_node() && !is_other {
-                return Err(Error::of_write(path, error.clone()));
+            let has_other_children = child_names.iter().any(|name| !is_commit_marker(name));
+            let is_new_marker = error.code() == Some(ErrorCode::NOT_EMPTY) && !has_other_children;
+            if error.outcome() != Outcome::Unknown && !error.is_no_node() && !is_new_marker {
+                return Err(Error::from_write(path, error.clone()));
             }
         }
     }

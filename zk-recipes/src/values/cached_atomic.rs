@@ -10,23 +10,23 @@ use super::atomic_number::{DistributedAtomicInteger, DistributedAtomicLong};
 use crate::error::Error;
 
 macro_rules! cached {
-    ($(#[$page:meta])* $name:ident, $shared:ident, $number:ident, $block:ident) => {
-        $(#[$page])*
+    ($(#[$attr:meta])* $name:ident, $shared:ident, $number:ident, $block:ident) => {
+        $(#[$attr])*
         #[derive(Clone, Debug)]
         pub struct $name {
             number: $shared,
-            block: $block,
+            block_size: $block,
             /// Those that are not given out yet.
             left: Arc<Mutex<RangeInclusive<$number>>>,
         }
 
         impl $name {
-            /// Takes `block` numbers at a time. Nothing is sent.
+            /// Takes `block_size` numbers at a time. Nothing is sent.
             #[doc(alias = "cacheFactor")]
-            pub fn new(number: &$shared, block: $block) -> Self {
+            pub fn new(number: &$shared, block_size: $block) -> Self {
                 Self {
                     number: number.clone(),
-                    block,
+                    block_size,
                     // None.
                     left: Arc::new(Mutex::new(RangeInclusive::new(1, 0))),
                 }
@@ -47,7 +47,7 @@ macro_rules! cached {
                 if let Some(next) = left.next() {
                     return Ok(next);
                 }
-                let block = $number::from(self.block.get());
+                let block = $number::from(self.block_size.get());
                 let last = self.number.add(block).await?;
                 *left = last - (block - 1)..=last;
                 Ok(left.next().expect("a block is not empty"))

@@ -11,7 +11,7 @@ use zk_client::IntoPath;
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::node::MAX_DATA;
+use crate::kit::node::MAX_DATA_BYTES;
 
 pub use atomic_number::{DistributedAtomicInteger, DistributedAtomicLong};
 pub use atomic_value::DistributedAtomicValue;
@@ -22,14 +22,14 @@ pub use shared_value::{SharedValue, ValueChanges, VersionedValue};
 /// The version that servers take for any.
 const ANY_VERSION: i32 = -1;
 
-fn checked<'p>(path: impl IntoPath<'p>) -> Result<ZPathBuf, Error> {
+fn parse_path<'p>(path: impl IntoPath<'p>) -> Result<ZPathBuf, Error> {
     let path = path.into_path();
     ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))
 }
 
 /// Refuses data that would cost the connection on which they are sent, again and again.
-fn fits(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
-    let (bytes, limit) = (data.len(), MAX_DATA);
+fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
+    let (bytes, limit) = (data.len(), MAX_DATA_BYTES);
     if bytes > limit {
         return Err(Error::new(
             path.as_str(),

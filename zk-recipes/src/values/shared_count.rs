@@ -7,7 +7,7 @@ use zk_proto::{ZPath, Zxid};
 
 use super::shared_value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind};
-use crate::kit::series::{Series, stream};
+use crate::kit::stream::{Unfold, stream};
 
 /// A number that many clients read and set. It uses the same node as Curator's `SharedCount`.
 ///
@@ -55,7 +55,7 @@ impl SharedCount {
     ///
     /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, seed: i32) -> Result<Self, Error> {
-        let value = SharedValue::new(client, path, bytes(seed))?;
+        let value = SharedValue::new(client, path, encode(seed))?;
         Ok(Self { value })
     }
 
@@ -68,7 +68,7 @@ impl SharedCount {
     ///
     /// # Errors
     ///
-    /// [`NotACount`](ErrorKind::NotACount): the node holds something else; [`Closed`](ErrorKind::Closed);
+    /// [`InvalidCounter`](ErrorKind::InvalidCounter): the node holds something else; [`Closed`](ErrorKind::Closed);
     /// [`Request`](ErrorKind::Request).
     ///
     /// # Cancellation
@@ -76,27 +76,27 @@ impl SharedCount {
     /// Safe; the node may have been created.
     #[doc(alias = "getCount")]
     pub async fn get(&self) -> Result<VersionedCount, Error> {
-        self.read(&self.value.get().await?)
+        self.decode_versioned(&self.value.get().await?)
     }
 
     /// The same, through lost connections.
-    pub(crate) async fn get_patiently(&self) -> Result<VersionedCount, Error> {
-        self.read(&self.value.get_patiently().await?)
+    pub(crate) async fn get_retrying_forever(&self) -> Result<VersionedCount, Error> {
+        self.decode_versioned(&self.value.get_retrying_forever().await?)
     }
 
-    fn read(&self, seen: &VersionedValue) -> Result<VersionedCount, Error> {
+    fn decode_versioned(&self, versioned: &VersionedValue) -> Result<VersionedCount, Error> {
         Ok(VersionedCount {
-            value: self.number(&seen.data)?,
-            version: seen.version,
-            zxid: seen.zxid,
+            value: self.decode(&versioned.data)?,
+            version: versioned.version,
+            zxid: versioned.zxid,
         })
     }
 
-    fn number(&self, data: &[u8]) -> Result<i32, Error> {
+    fn decode(&self, data: &[u8]) -> Result<i32, Error> {
         let number = data.first_chunk().copied().map(i32::from_be_bytes);
         number.ok_or_else(|| {
             let (bytes, needed) = (data.len(), size_of::<i32>());
-            let kind = ErrorKind::NotACount { bytes, needed };
+            let kind = ErrorKind::InvalidCounter { bytes, needed };
             Error::new(self.path().as_str(), kind)
         })
     }
@@ -113,7 +113,7 @@ impl SharedCount {
     /// *Unknown outcome*: the number may be set.
     #[doc(alias = "setCount")]
     pub async fn set(&self, value: i32) -> Result<(), Error> {
-        self.value.set(bytes(value)).await
+        self.value.set(encode(value)).await
     }
 
     /// Sets the number if nobody has set it since `seen` was read. `None` if somebody has; then read it again.
@@ -129,12 +129,12 @@ impl SharedCount {
     #[doc(alias = "trySetCount")]
     pub async fn try_set(
         &self,
-        seen: VersionedCount,
+        previous: VersionedCount,
         value: i32,
     ) -> Result<Option<VersionedCount>, Error> {
         let set = self
             .value
-            .try_set_version(seen.version, seen.zxid, bytes(value).into());
+            .try_set_version(previous.version, previous.zxid, encode(value).into());
         let set = set.await?;
         Ok(set.map(|set| VersionedCount {
             value,
@@ -149,7 +149,7 @@ impl SharedCount {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
         CountChanges {
-            items: Series::new((self.clone(), Last::Nothing), |source| {
+            items: Unfold::new((self.clone(), LastYielded::Nothing), |source| {
                 Box::pin(next_change(source))
             }),
         }
@@ -160,16 +160,16 @@ impl SharedCount {
     /// # Cancellation
     ///
     /// Safe.
-    pub(crate) async fn changed(&self, last: i32) -> Result<i32, Error> {
-        let other = |node: &NodeData| match self.number(&node.data) {
+    pub(crate) async fn wait_changed(&self, last: i32) -> Result<i32, Error> {
+        let if_changed = |node: &NodeData| match self.decode(&node.data) {
             Ok(value) if value == last => None,
-            read => Some(read),
+            decoded => Some(decoded),
         };
-        self.value.until(other).await?
+        self.value.wait_for(if_changed).await?
     }
 }
 
-fn bytes(value: i32) -> Vec<u8> {
+fn encode(value: i32) -> Vec<u8> {
     value.to_be_bytes().to_vec()
 }
 
@@ -177,7 +177,7 @@ fn bytes(value: i32) -> Vec<u8> {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct CountChanges {
-    items: Series<(SharedCount, Last), Result<i32, Error>>,
+    items: Unfold<(SharedCount, LastYielded), Result<i32, Error>>,
 }
 
 stream! {
@@ -187,22 +187,22 @@ stream! {
 
 /// What was yielded last.
 #[derive(Clone, Copy, Debug)]
-enum Last {
+enum LastYielded {
     Nothing,
     Value(i32),
     Error,
 }
 
 async fn next_change(
-    (count, last): (SharedCount, Last),
-) -> Option<(Result<i32, Error>, (SharedCount, Last))> {
+    (count, last): (SharedCount, LastYielded),
+) -> Option<(Result<i32, Error>, (SharedCount, LastYielded))> {
     let next = match last {
-        Last::Nothing => count.get_patiently().await.map(|count| count.value),
-        Last::Value(last) => count.changed(last).await,
-        Last::Error => return None,
+        LastYielded::Nothing => count.get_retrying_forever().await.map(|count| count.value),
+        LastYielded::Value(last) => count.wait_changed(last).await,
+        LastYielded::Error => return None,
     };
     let last = next
         .as_ref()
-        .map_or(Last::Error, |value| Last::Value(*value));
+        .map_or(LastYielded::Error, |value| LastYielded::Value(*value));
     Some((next, (count, last)))
 }

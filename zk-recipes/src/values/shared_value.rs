@@ -6,11 +6,11 @@ use bytes::Bytes;
 use zk_client::{Client, IntoData, IntoPath, NodeData};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use super::{ANY_VERSION, checked, fits};
+use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind};
-use crate::kit::series::{Series, stream};
-use crate::kit::until;
-use crate::kit::views::{asking, patient};
+use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::stream::{Unfold, stream};
+use crate::kit::wait_until;
 
 /// Bytes that many clients read and set. It uses the same node as Curator's `SharedValue`.
 ///
@@ -45,7 +45,7 @@ pub struct SharedValue {
 struct Inner {
     client: Client,
     /// For questions that fail without a server.
-    asking: Client,
+    query_client: Client,
     path: ZPathBuf,
     seed: Bytes,
 }
@@ -83,12 +83,12 @@ impl SharedValue {
         path: impl IntoPath<'p>,
         seed: impl IntoData,
     ) -> Result<Self, Error> {
-        let path = checked(path)?;
+        let path = parse_path(path)?;
         Ok(Self {
             inner: Arc::new(Inner {
-                client: patient(client),
-                asking: asking(client),
-                seed: fits(path.as_path(), seed.into_data())?,
+                client: with_unlimited_retry(client),
+                query_client: with_bounded_retry(client),
+                seed: check_size(path.as_path(), seed.into_data())?,
                 path,
             }),
         })
@@ -111,11 +111,11 @@ impl SharedValue {
     #[doc(alias = "getValue")]
     #[doc(alias = "getVersionedValue")]
     pub async fn get(&self) -> Result<VersionedValue, Error> {
-        self.get_with(&self.inner.asking).await
+        self.get_with(&self.inner.query_client).await
     }
 
     /// The same, through lost connections.
-    pub(super) async fn get_patiently(&self) -> Result<VersionedValue, Error> {
+    pub(super) async fn get_retrying_forever(&self) -> Result<VersionedValue, Error> {
         self.get_with(&self.inner.client).await
     }
 
@@ -124,7 +124,7 @@ impl SharedValue {
             match client.get_data(self.path()).send().await {
                 Ok(node) => return Ok(node.into()),
                 Err(error) if error.is_no_node() => {}
-                Err(error) => return Err(Error::failed(self.path(), error)),
+                Err(error) => return Err(Error::from_client(self.path(), error)),
             }
             self.create(client, self.inner.seed.clone()).await?;
         }
@@ -136,7 +136,7 @@ impl SharedValue {
         match create.idempotent().send().await {
             Ok(_) => Ok(true),
             Err(error) if error.is_node_exists() => Ok(false),
-            Err(error) => Err(Error::of_write(self.path(), error)),
+            Err(error) => Err(Error::from_write(self.path(), error)),
         }
     }
 
@@ -152,12 +152,15 @@ impl SharedValue {
     /// *Unknown outcome*: the value may be set.
     #[doc(alias = "setValue")]
     pub async fn set(&self, data: impl IntoData) -> Result<(), Error> {
-        let (client, data) = (&self.inner.asking, fits(self.path(), data.into_data())?);
+        let (client, data) = (
+            &self.inner.query_client,
+            check_size(self.path(), data.into_data())?,
+        );
         loop {
             match client.set_data(self.path(), data.clone()).send().await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_no_node() => {}
-                Err(error) => return Err(Error::of_write(self.path(), error)),
+                Err(error) => return Err(Error::from_write(self.path(), error)),
             }
             if self.create(client, data.clone()).await? {
                 return Ok(());
@@ -182,42 +185,42 @@ impl SharedValue {
     #[doc(alias = "trySetValue")]
     pub async fn try_set(
         &self,
-        seen: &VersionedValue,
+        previous: &VersionedValue,
         data: impl IntoData,
     ) -> Result<Option<VersionedValue>, Error> {
-        self.try_set_version(seen.version, seen.zxid, data.into_data())
+        self.try_set_version(previous.version, previous.zxid, data.into_data())
             .await
     }
 
     pub(super) async fn try_set_version(
         &self,
-        seen: i32,
+        version: i32,
         mzxid: Zxid,
         data: Bytes,
     ) -> Result<Option<VersionedValue>, Error> {
-        if seen == ANY_VERSION {
+        if version == ANY_VERSION {
             return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
         }
-        let data = fits(self.path(), data)?;
+        let data = check_size(self.path(), data)?;
         // Versions restart when the node is created again; zxids do not.
-        let client = &self.inner.asking;
+        let client = &self.inner.query_client;
         let (synced, found) =
             tokio::join!(biased; client.sync(self.path()), client.exists(self.path()).send());
         let found = synced
             .and(found)
-            .map_err(|error| Error::failed(self.path(), error))?;
+            .map_err(|error| Error::from_client(self.path(), error))?;
         if found.is_none_or(|stat| stat.mzxid != mzxid) {
             return Ok(None);
         }
         let set = client.set_data(self.path(), data.clone());
-        match set.version(seen).send().await {
+        match set.version(version).send().await {
             Ok(stat) => Ok(Some(VersionedValue {
                 data,
                 version: stat.version,
                 zxid: stat.mzxid,
             })),
             Err(error) if error.is_bad_version() || error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::of_write(self.path(), error)),
+            Err(error) => Err(Error::from_write(self.path(), error)),
         }
     }
 
@@ -227,34 +230,34 @@ impl SharedValue {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
         ValueChanges {
-            items: Series::new((self.clone(), Last::Nothing), |source| {
+            items: Unfold::new((self.clone(), LastYielded::Nothing), |source| {
                 Box::pin(next_change(source))
             }),
         }
     }
 
-    /// Waits until `wanted` finds something in the value, through lost connections and sessions.
+    /// Waits until `condition` finds something in the value, through lost connections and sessions.
     ///
     /// # Cancellation
     ///
     /// Safe.
-    pub(super) async fn until<T>(
+    pub(super) async fn wait_for<T>(
         &self,
-        mut wanted: impl FnMut(&NodeData) -> Option<T>,
+        mut condition: impl FnMut(&NodeData) -> Option<T>,
     ) -> Result<T, Error> {
         loop {
-            let seen = until::node(&self.inner.client, self.path(), |node| match node {
-                Some(node) => wanted(node).map(Some),
+            let result = wait_until::node(&self.inner.client, self.path(), |node| match node {
+                Some(node) => condition(node).map(Some),
                 None => Some(None),
             });
-            match seen.await {
+            match result.await {
                 Ok(Some(found)) => return Ok(found),
                 // Deleted: created again, it may have another value.
                 Ok(None) => {
                     let seed = self.inner.seed.clone();
                     self.create(&self.inner.client, seed).await?;
                 }
-                Err(setback) => return Err(Error::setback(self.path(), setback)),
+                Err(error) => return Err(Error::from_attempt(self.path(), error)),
             }
         }
     }
@@ -264,7 +267,7 @@ impl SharedValue {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ValueChanges {
-    items: Series<(SharedValue, Last), Result<Bytes, Error>>,
+    items: Unfold<(SharedValue, LastYielded), Result<Bytes, Error>>,
 }
 
 stream! {
@@ -274,25 +277,25 @@ stream! {
 
 /// What was yielded last.
 #[derive(Clone, Debug)]
-enum Last {
+enum LastYielded {
     Nothing,
     Value(Bytes),
     Error,
 }
 
 async fn next_change(
-    (value, last): (SharedValue, Last),
-) -> Option<(Result<Bytes, Error>, (SharedValue, Last))> {
+    (value, last): (SharedValue, LastYielded),
+) -> Option<(Result<Bytes, Error>, (SharedValue, LastYielded))> {
     let next = match last {
-        Last::Nothing => value.get_patiently().await.map(|value| value.data),
-        Last::Value(last) => {
-            let other = |node: &NodeData| (node.data != last).then(|| node.data.clone());
-            value.until(other).await
+        LastYielded::Nothing => value.get_retrying_forever().await.map(|value| value.data),
+        LastYielded::Value(last) => {
+            let if_changed = |node: &NodeData| (node.data != last).then(|| node.data.clone());
+            value.wait_for(if_changed).await
         }
-        Last::Error => return None,
+        LastYielded::Error => return None,
     };
-    let last = next
-        .as_ref()
-        .map_or(Last::Error, |value| Last::Value(value.clone()));
+    let last = next.as_ref().map_or(LastYielded::Error, |value| {
+        LastYielded::Value(value.clone())
+    });
     Some((next, (value, last)))
 }

@@ -1,4 +1,4 @@
-//! `zk-server <zoo.cfg>`, or `zk-server --data-dir <DIR>`: a server in the foreground, alone or as a member of an ensemble.
+//! `zk-server <zoo.cfg>`, or `zk-server --data-dir <MEMORY_DATA_DIR>`: a server in the foreground, alone or as a member of an ensemble.
 //!
 //! Exit status: 0 after a stop that was asked for, 1 when the server could not start or had to end, 2 for a wrong command
 //! line or configuration.
@@ -69,12 +69,12 @@ impl Arguments {
             return Ok(config);
         }
         let Some(path) = self.config else {
-            let what = "say where to keep the data, as in `zk-server --data-dir zk-data`, or name a configuration file, as in \
+            let message = "say where to keep the data, as in `zk-server --data-dir zk-data`, or name a configuration file, as in \
                         `zk-server zoo.cfg`";
             let missing = clap::error::ErrorKind::MissingRequiredArgument;
-            Self::command().error(missing, what).exit();
+            Self::command().error(missing, message).exit();
         };
-        read(&path).map_err(|errors| {
+        load_config(&path).map_err(|errors| {
             for error in errors {
                 tracing::error!("{}: {error}", path.display());
             }
@@ -109,14 +109,14 @@ fn main() -> ExitCode {
 }
 
 /// Everything that is wrong, for one line of the log each.
-fn read(path: &std::path::Path) -> Result<ServerConfig, Vec<String>> {
-    let reading = zoo_cfg::read(path).map_err(|error| vec![error.to_string()])?;
-    for warning in reading.warnings {
+fn load_config(path: &std::path::Path) -> Result<ServerConfig, Vec<String>> {
+    let parsed = zoo_cfg::read(path).map_err(|error| vec![error.to_string()])?;
+    for warning in parsed.warnings {
         tracing::warn!("{}: {warning}", path.display());
     }
-    let all =
+    let to_messages =
         |errors: zoo_cfg::ConfigErrors| errors.errors().iter().map(ToString::to_string).collect();
-    reading.config.map_err(all)
+    parsed.config.map_err(to_messages)
 }
 
 /// Takes all descriptors that the process may have. A program that embeds the server decides that by itself.
@@ -128,7 +128,7 @@ fn raise_descriptor_limit() {
 }
 
 /// Says which files will be too large: a log or snapshot that gets there fails.
-fn warn_of_file_size_limit() {
+fn warn_if_file_size_is_limited() {
     if let Ok((limit, _)) = Resource::FSIZE.get()
         && limit != rlimit::INFINITY
     {
@@ -140,30 +140,30 @@ fn warn_of_file_size_limit() {
 }
 
 /// Signals that would end the process without a word.
-struct Signals {
+struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     /// The process has had its time on the processor.
-    time: Signal,
+    cpu_limit: Signal,
 }
 
-impl Signals {
-    fn listen() -> std::io::Result<Self> {
+impl ShutdownSignals {
+    fn register() -> std::io::Result<Self> {
         // A file that outgrows the limit of the process: with a handler, which stays, the write fails instead.
         drop(signal(SignalKind::from_raw(libc::SIGXFSZ))?);
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            time: signal(SignalKind::from_raw(libc::SIGXCPU))?,
+            cpu_limit: signal(SignalKind::from_raw(libc::SIGXCPU))?,
         })
     }
 }
 
 async fn serve(config: ServerConfig) -> ExitCode {
     raise_descriptor_limit();
-    warn_of_file_size_limit();
+    warn_if_file_size_is_limited();
     // Before the start, so that a signal during recovery is not the default one.
-    let mut signals = match Signals::listen() {
+    let mut signals = match ShutdownSignals::register() {
         Ok(signals) => signals,
         Err(error) => {
             tracing::error!(%error, "cannot listen for signals");
@@ -182,7 +182,7 @@ async fn serve(config: ServerConfig) -> ExitCode {
     // Nobody may be listening.
     let _ =
         writeln!(std::io::stdout(), "ready on {address}").and_then(|()| std::io::stdout().flush());
-    let asked = tokio::select! {
+    let stop_requested = tokio::select! {
         failure = server.failed() => {
             if let Some(failure) = failure {
                 tracing::error!(%failure, "ended");
@@ -198,13 +198,13 @@ async fn serve(config: ServerConfig) -> ExitCode {
             tracing::info!("SIGINT: stopping");
             true
         }
-        _ = signals.time.recv() => {
+        _ = signals.cpu_limit.recv() => {
             tracing::error!("stopping: the process has used the processor as long as it may (ulimit -t)");
             false
         }
     };
     let stopped = server.stop().await;
-    if asked && stopped.failure().is_none() {
+    if stop_requested && stopped.failure().is_none() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::complaint::{ConfigError, ConfigWarning};
+use super::diagnostics::{ConfigError, ConfigWarning};
 use super::no_effect::ENSEMBLE;
 use super::value::Value;
 use crate::Secret;
@@ -12,7 +12,7 @@ use crate::pipeline::EngineConfig;
 use zk_proto::properties::Property;
 
 /// Shorter ones can be guessed.
-const SHORTEST_SECRET: usize = 16;
+const MIN_SECRET_LEN: usize = 16;
 
 /// The ensemble that a server is a member of.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct EnsembleConfig {
     /// `cnxTimeout`: how long it may take to connect to a member.
     pub connect_timeout: Duration,
     /// `quorumListenOnAllIPs`: whether the ports for members are open on all addresses of the machine.
-    pub listens_on_all_ips: bool,
+    pub listen_on_all_ips: bool,
     /// `leaderServes`: whether the member that leads has clients of its own. If not, it ends their connections when it begins to lead.
     pub leader_serves: bool,
     /// `zkServerLite.leaderWait`, which Apache ZooKeeper does not have: how long this member keeps its clients while nobody leads. After that it
@@ -59,12 +59,12 @@ pub struct MemberConfig {
     /// Whether it has no vote.
     pub is_observer: bool,
     /// What stands behind the `;` of its line: where its clients come in.
-    pub client: Option<String>,
+    pub client_address: Option<String>,
 }
 
 impl EnsembleConfig {
     /// As `/zookeeper/config` has it.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_config_string(&self) -> String {
         let mut text = String::new();
         for member in &self.members {
             let MemberConfig {
@@ -73,7 +73,7 @@ impl EnsembleConfig {
                 quorum_port,
                 election_port,
                 is_observer,
-                client,
+                client_address,
             } = member;
             let host = match host.contains(':') {
                 true => format!("[{host}]"),
@@ -88,10 +88,14 @@ impl EnsembleConfig {
                 text,
                 "server.{id}={host}:{quorum_port}:{election_port}:{role}"
             );
-            if let Some(client) = client {
+            if let Some(client_address) = client_address {
                 // A port alone stands for all addresses.
-                let any = if client.contains(':') { "" } else { "0.0.0.0:" };
-                let _ = write!(text, ";{any}{client}");
+                let wildcard_host = if client_address.contains(':') {
+                    ""
+                } else {
+                    "0.0.0.0:"
+                };
+                let _ = write!(text, ";{wildcard_host}{client_address}");
             }
             text.push('\n');
         }
@@ -116,12 +120,12 @@ enum PeerType {
 
 /// Keys that count if the server is a member of an ensemble, and have no effect if it runs alone.
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(super) struct EnsembleSettings {
     init_limit: Option<u32>,
     sync_limit: Option<u32>,
     connect_timeout: Option<Duration>,
-    listens_on_all_ips: bool,
-    leader_serves_nobody: bool,
+    listen_on_all_ips: bool,
+    leader_serves_disabled: bool,
     /// With its line.
     peer_type: Option<(usize, PeerType)>,
     leader_wait: Option<Duration>,
@@ -129,43 +133,46 @@ pub(super) struct Settings {
     groups: BTreeMap<i64, Vec<i64>>,
     weights: BTreeMap<i64, u64>,
     /// Where they stand.
-    lines: Vec<(usize, String)>,
+    seen_keys: Vec<(usize, String)>,
     /// What no member of this kind can do.
-    refused: Vec<ConfigError>,
+    errors: Vec<ConfigError>,
 }
 
-impl Settings {
+impl EnsembleSettings {
     /// False if this is no such key.
-    pub(super) fn take(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
+    pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
         let value = Value::new(property);
-        let number = |text: &str| text.parse().map_err(|_| value.refuse("numbers of members"));
+        let parse_id = |text: &str| {
+            text.parse()
+                .map_err(|_| value.invalid("numbers of members"))
+        };
         match key {
             "initLimit" => self.init_limit = Some(value.number("a number of ticks")?),
             "syncLimit" => self.sync_limit = Some(value.number("a number of ticks")?),
             "cnxTimeout" => self.connect_timeout = Some(value.millis()?),
-            "quorumListenOnAllIPs" => self.listens_on_all_ips = value.truth()?,
+            "quorumListenOnAllIPs" => self.listen_on_all_ips = value.boolean()?,
             // Apache ZooKeeper takes everything but "no" for yes, "false" too.
             "leaderServes" => {
-                self.leader_serves_nobody = match property.value.trim() {
+                self.leader_serves_disabled = match property.value.trim() {
                     "yes" => false,
                     "no" => true,
-                    _ => return Err(value.refuse("yes or no")),
+                    _ => return Err(value.invalid("yes or no")),
                 }
             }
             "peerType" => {
-                let kind = match property.value.trim().to_lowercase().as_str() {
+                let peer_type = match property.value.trim().to_lowercase().as_str() {
                     "participant" => PeerType::Participant,
                     "observer" => PeerType::Observer,
-                    _ => return Err(value.refuse("participant or observer")),
+                    _ => return Err(value.invalid("participant or observer")),
                 };
-                self.peer_type = Some((property.line, kind));
+                self.peer_type = Some((property.line, peer_type));
             }
             "zkServerLite.leaderWait" => self.leader_wait = Some(value.millis()?),
             "zkServerLite.sessionSecret" => {
                 let secret = property.value.trim();
-                if secret.len() < SHORTEST_SECRET {
+                if secret.len() < MIN_SECRET_LEN {
                     // What it is belongs into no log.
-                    return Err(ConfigError::Contradiction(format!(
+                    return Err(ConfigError::Invalid(format!(
                         "line {}: {}: expected a secret of 16 characters at least",
                         property.line, property.key
                     )));
@@ -173,38 +180,41 @@ impl Settings {
                 self.session_secret = Some(secret.into());
             }
             "electionAlg" if property.value.trim() == "3" => {}
-            "electionAlg" => return Err(value.refuse("3, the only one since ZooKeeper 3.6")),
-            "portUnification" | "multiAddress.enabled" if !value.truth()? => return Ok(true),
-            "portUnification" => self.refuse(property, "TLS between members"),
-            "multiAddress.enabled" => self.refuse(property, "several addresses of one member"),
-            "oraclePath" => self.refuse(property, "an oracle"),
-            "observerMasterPort" => self.refuse(property, "an observer master"),
+            "electionAlg" => return Err(value.invalid("3, the only one since ZooKeeper 3.6")),
+            "portUnification" | "multiAddress.enabled" if !value.boolean()? => return Ok(true),
+            "portUnification" => self.reject_unsupported(property, "TLS between members"),
+            "multiAddress.enabled" => {
+                self.reject_unsupported(property, "several addresses of one member")
+            }
+            "oraclePath" => self.reject_unsupported(property, "an oracle"),
+            "observerMasterPort" => self.reject_unsupported(property, "an observer master"),
             _ if key.starts_with("group.") => {
-                let members = property.value.split(':').map(|id| number(id.trim()));
+                let members = property.value.split(':').map(|id| parse_id(id.trim()));
                 let members = members.collect::<Result<_, _>>()?;
-                self.groups.insert(number(&key["group.".len()..])?, members);
+                self.groups
+                    .insert(parse_id(&key["group.".len()..])?, members);
             }
             _ if key.starts_with("weight.") => {
                 let weight = value.number("a weight, at least 0")?;
                 self.weights
-                    .insert(number(&key["weight.".len()..])?, weight);
+                    .insert(parse_id(&key["weight.".len()..])?, weight);
             }
             _ => return Ok(false),
         }
-        self.lines.push((property.line, property.key.clone()));
+        self.seen_keys.push((property.line, property.key.clone()));
         Ok(true)
     }
 
-    fn refuse(&mut self, property: &Property, feature: &str) {
-        self.refused.push(ConfigError::Contradiction(format!(
+    fn reject_unsupported(&mut self, property: &Property, feature: &str) {
+        self.errors.push(ConfigError::Invalid(format!(
             "line {}: {}: this server does not have {feature}, and cannot take part where the others use it",
             property.line, property.key
         )));
     }
 
     /// What they mean for a server that runs alone.
-    pub(super) fn without_effect(self) -> impl Iterator<Item = ConfigWarning> {
-        self.lines
+    pub(super) fn into_standalone_warnings(self) -> impl Iterator<Item = ConfigWarning> {
+        self.seen_keys
             .into_iter()
             .map(|(line, key)| ConfigWarning::NoEffect {
                 line,
@@ -213,25 +223,25 @@ impl Settings {
             })
     }
 
-    pub(super) fn finish(
+    pub(super) fn build(
         self,
         my_id: i64,
         members: Vec<MemberConfig>,
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) -> EnsembleConfig {
-        errors.extend(self.refused);
+        errors.extend(self.errors);
         let is_observer = members
             .iter()
             .any(|member| member.id == my_id && member.is_observer);
-        if let Some((line, kind)) = self.peer_type
-            && is_observer != (kind == PeerType::Observer)
+        if let Some((line, peer_type)) = self.peer_type
+            && is_observer != (peer_type == PeerType::Observer)
         {
             // As in Apache ZooKeeper: the others go by that line, too.
-            warnings.push(ConfigWarning::PeerType { line, my_id });
+            warnings.push(ConfigWarning::PeerTypeMismatch { line, my_id });
         }
         if self.groups.is_empty() {
-            let weights = self.lines.iter();
+            let weights = self.seen_keys.iter();
             let weights = weights.filter(|(_, key)| key.contains("weight."));
             warnings.extend(weights.map(|(line, key)| ConfigWarning::NoEffect {
                 line: *line,
@@ -241,7 +251,7 @@ impl Settings {
         } else {
             let weight = |id: &i64| self.weights.get(id).copied().unwrap_or(1);
             if self.groups.values().flatten().all(|id| weight(id) == 0) {
-                errors.push(ConfigError::Contradiction(
+                errors.push(ConfigError::Invalid(
                     "no member has a weight, so that none can lead".to_owned(),
                 ));
             }
@@ -261,8 +271,8 @@ impl Settings {
             sync_limit: required(self.sync_limit, "syncLimit"),
             // Apache ZooKeeper's default.
             connect_timeout: self.connect_timeout.unwrap_or(Duration::from_secs(5)),
-            listens_on_all_ips: self.listens_on_all_ips,
-            leader_serves: !self.leader_serves_nobody,
+            listen_on_all_ips: self.listen_on_all_ips,
+            leader_serves: !self.leader_serves_disabled,
             leader_wait: (self.leader_wait).unwrap_or_else(|| EngineConfig::default().leader_wait),
             session_secret: self.session_secret,
         }

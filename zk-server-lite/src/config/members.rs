@@ -9,83 +9,83 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::MemberConfig;
-use super::complaint::ConfigError;
+use super::diagnostics::ConfigError;
 use super::value::{Value, resolve_host};
 use zk_proto::properties::Property;
 
 /// What a line should look like.
-const FORM: &str = "host:port:port[:participant|observer][;[host:]port]";
+const EXPECTED_FORMAT: &str = "host:port:port[:participant|observer][;[host:]port]";
 
 /// One `server.N` line.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct ServerLine {
     line: usize,
     key: String,
     id: i64,
-    observer: bool,
+    is_observer: bool,
     /// What the others are told.
     config: MemberConfig,
 }
 
-impl Member {
-    /// Reads a line whose key begins with `server.`.
-    pub(super) fn read(property: &Property, id: &str) -> Result<Self, ConfigError> {
+impl ServerLine {
+    /// Reads a line whose key begins with `address.`.
+    pub(super) fn parse(property: &Property, id: &str) -> Result<Self, ConfigError> {
         let value = Value::new(property);
-        let refuse = || value.refuse(FORM);
-        let id = id.trim().parse().map_err(|_| refuse())?;
-        let mut halves = property.value.trim().split(';');
-        let (servers, client) = (halves.next().unwrap_or_default(), halves.next());
-        if halves.next().is_some() {
-            return Err(refuse());
+        let invalid = || value.invalid(EXPECTED_FORMAT);
+        let id = id.trim().parse().map_err(|_| invalid())?;
+        let mut sections = property.value.trim().split(';');
+        let (addresses, client) = (sections.next().unwrap_or_default(), sections.next());
+        if sections.next().is_some() {
+            return Err(invalid());
         }
-        let (mut observer, mut first) = (false, None);
+        let (mut is_observer, mut first_address) = (false, None);
         // Several addresses of one server are separated by bars.
-        for server in servers.split('|') {
-            let (host, rest) = split_host(server).ok_or_else(refuse)?;
+        for address in addresses.split('|') {
+            let (host, rest) = split_host(address).ok_or_else(invalid)?;
             let parts: Vec<_> = rest.split(':').collect();
             let (ports, role) = parts.split_at(parts.len().min(2));
             if ports.len() != 2 || ports.iter().any(|port| port.parse::<u16>().is_err()) {
-                return Err(refuse());
+                return Err(invalid());
             }
-            observer = match role {
+            is_observer = match role {
                 [] => false,
                 [role] if role.eq_ignore_ascii_case("participant") => false,
                 [role] if role.eq_ignore_ascii_case("observer") => true,
-                _ => return Err(refuse()),
+                _ => return Err(invalid()),
             };
             let port = |text: &str| text.parse::<u16>().unwrap_or_default();
-            first.get_or_insert_with(|| (host.to_owned(), port(ports[0]), port(ports[1])));
+            first_address.get_or_insert_with(|| (host.to_owned(), port(ports[0]), port(ports[1])));
         }
-        let (host, quorum_port, election_port) = first.ok_or_else(refuse)?;
+        let (host, quorum_port, election_port) = first_address.ok_or_else(invalid)?;
         let config = MemberConfig {
             id,
             host,
             quorum_port,
             election_port,
-            is_observer: observer,
-            client: client.map(|client| client.trim().to_owned()),
+            is_observer: is_observer,
+            client_address: client.map(|client| client.trim().to_owned()),
         };
-        if client.is_some_and(|client| client_port(client).is_none()) {
-            return Err(refuse());
+        if client.is_some_and(|client| parse_client_address(client).is_none()) {
+            return Err(invalid());
         }
         Ok(Self {
             line: property.line,
             key: property.key.clone(),
             id,
-            observer,
+            is_observer,
             config,
         })
     }
 
     /// Where its clients come in, if the line says so. Only the member itself has to know what the name stands for.
-    fn client(&self) -> Result<Option<SocketAddr>, ConfigError> {
-        let Some(client) = &self.config.client else {
+    fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
+        let Some(client) = &self.config.client_address else {
             return Ok(None);
         };
         let address =
-            client_port(client).and_then(|(host, port)| Some((resolve_host(host)?, port)));
+            parse_client_address(client).and_then(|(host, port)| Some((resolve_host(host)?, port)));
         let address = address.ok_or_else(|| {
-            ConfigError::Contradiction(format!(
+            ConfigError::Invalid(format!(
                 "line {}: {}: {client} is no address of this machine; name one, or the port alone",
                 self.line, self.key
             ))
@@ -95,15 +95,15 @@ impl Member {
 }
 
 /// Adds a member to those that were read before.
-pub(super) fn add(members: &mut Vec<Member>, member: Member) -> Result<(), ConfigError> {
+pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(), ConfigError> {
     match members.iter().find(|other| other.id == member.id) {
         // Members that count the others differently could have two leaders.
-        Some(other) => Err(ConfigError::Contradiction(format!(
+        Some(other) => Err(ConfigError::Invalid(format!(
             "line {}: {} is the member that {} is: remove one of the lines",
             member.line, member.key, other.key
         ))),
         None => {
-            let at = |member: &Member| {
+            let endpoint = |member: &ServerLine| {
                 let config = &member.config;
                 (
                     config.host.clone(),
@@ -111,8 +111,11 @@ pub(super) fn add(members: &mut Vec<Member>, member: Member) -> Result<(), Confi
                     config.election_port,
                 )
             };
-            if let Some(other) = members.iter().find(|other| at(other) == at(&member)) {
-                return Err(ConfigError::Contradiction(format!(
+            if let Some(other) = members
+                .iter()
+                .find(|other| endpoint(other) == endpoint(&member))
+            {
+                return Err(ConfigError::Invalid(format!(
                     "line {}: {} has the address and the ports of {}: each member needs its own",
                     member.line, member.key, other.key
                 )));
@@ -124,7 +127,7 @@ pub(super) fn add(members: &mut Vec<Member>, member: Member) -> Result<(), Confi
 }
 
 /// What stands behind the `;`: a port, of all addresses unless a host is named.
-fn client_port(text: &str) -> Option<(&str, u16)> {
+fn parse_client_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = split_host(text).unwrap_or(("0.0.0.0", text));
     Some((host, port.trim().parse().ok()?))
 }
@@ -138,34 +141,34 @@ fn split_host(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether these lines are those of an ensemble.
-pub(super) fn is_ensemble(members: &[Member], standalone_enabled: bool) -> bool {
+pub(super) fn is_ensemble(members: &[ServerLine], standalone_enabled: bool) -> bool {
     match members {
         [] => false,
-        [member] => member.observer || !standalone_enabled,
+        [member] => member.is_observer || !standalone_enabled,
         _ => true,
     }
 }
 
-/// Which member this server is, and where its clients come in; `given` is what `clientPort` and `clientPortAddress` say.
-pub(super) fn own(
-    members: &[Member],
+/// Which member this server is, and where its clients come in; `configured` is what `clientPort` and `clientPortAddress` say.
+pub(super) fn find_local_member(
+    members: &[ServerLine],
     data_dir: &Path,
-    given: Option<SocketAddr>,
+    configured: Option<SocketAddr>,
 ) -> Result<(i64, Option<SocketAddr>), ConfigError> {
     let file = data_dir.join("myid");
-    let unusable = |problem: String| {
+    let myid_error = |problem: String| {
         let text = format!(
             "{} {problem}: write there the number of this server's line",
             file.display()
         );
-        ConfigError::Contradiction(text)
+        ConfigError::Invalid(text)
     };
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(unusable("does not exist".to_owned()));
+            return Err(myid_error("does not exist".to_owned()));
         }
-        Err(error) => return Err(unusable(format!("cannot be read: {error}"))),
+        Err(error) => return Err(myid_error(format!("cannot be read: {error}"))),
     };
     let my_id = text.lines().next().unwrap_or_default().trim();
     let Some(member) = members
@@ -173,49 +176,52 @@ pub(super) fn own(
         .find(|member| Ok(member.id) == my_id.parse::<i64>())
     else {
         let problem = format!("holds {my_id:?}, and there is no such server.N line");
-        return Err(unusable(problem));
+        return Err(myid_error(problem));
     };
-    Ok((member.id, agreed(member, given)?))
+    Ok((member.id, reconcile_client_address(member, configured)?))
 }
 
 /// What members are told of each other.
-pub(super) fn configs(members: Vec<Member>) -> Vec<MemberConfig> {
+pub(super) fn into_configs(members: Vec<ServerLine>) -> Vec<MemberConfig> {
     members.into_iter().map(|member| member.config).collect()
 }
 
 /// Both may say where the clients of a server come in. A wildcard agrees with every address of the same port.
-fn agreed(member: &Member, given: Option<SocketAddr>) -> Result<Option<SocketAddr>, ConfigError> {
-    match (member.client()?, given) {
-        (Some(client), Some(given))
-            if given.port() != client.port()
-                || !(given.ip().is_unspecified() || given.ip() == client.ip()) =>
+fn reconcile_client_address(
+    member: &ServerLine,
+    configured: Option<SocketAddr>,
+) -> Result<Option<SocketAddr>, ConfigError> {
+    match (member.client_address()?, configured) {
+        (Some(client), Some(configured))
+            if configured.port() != client.port()
+                || !(configured.ip().is_unspecified() || configured.ip() == client.ip()) =>
         {
-            Err(ConfigError::Contradiction(format!(
-                "line {}: {} has its clients on {client}, but clientPort and clientPortAddress say {given}",
+            Err(ConfigError::Invalid(format!(
+                "line {}: {} has its clients on {client}, but clientPort and clientPortAddress say {configured}",
                 member.line, member.key
             )))
         }
-        (client, given) => Ok(client.or(given)),
+        (client, configured) => Ok(client.or(configured)),
     }
 }
 
 /// The client address that a standalone server takes from its own `server.N` line; `None` if there is no such line or it
 /// names none.
 ///
-/// `given` is what `clientPort` and `clientPortAddress` say.
+/// `configured` is what `clientPort` and `clientPortAddress` say.
 pub(super) fn standalone_address(
-    members: &[Member],
+    members: &[ServerLine],
     data_dir: &Path,
-    given: Option<SocketAddr>,
+    configured: Option<SocketAddr>,
 ) -> Result<Option<SocketAddr>, ConfigError> {
     let Some(member) = members.first() else {
         return Ok(None);
     };
-    if member.config.client.is_none() {
+    if member.config.client_address.is_none() {
         return Ok(None);
     }
     let file = data_dir.join("myid");
-    let unusable = |problem: String| ConfigError::MyId {
+    let myid_error = |problem: String| ConfigError::MyId {
         line: member.line,
         key: member.key.clone(),
         problem: format!("{} {problem}", file.display()),
@@ -224,21 +230,23 @@ pub(super) fn standalone_address(
         Ok(text) => text,
         // Apache ZooKeeper starts without any port if `clientPort` is missing too.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return if given.is_some() {
+            return if configured.is_some() {
                 Ok(None)
             } else {
-                Err(unusable("does not exist".to_owned()))
+                Err(myid_error("does not exist".to_owned()))
             };
         }
-        Err(error) => return Err(unusable(format!("cannot be read: {error}"))),
+        Err(error) => return Err(myid_error(format!("cannot be read: {error}"))),
     };
     let my_id = text.lines().next().unwrap_or_default().trim();
     let my_id: i64 = my_id
         .parse()
-        .map_err(|_| unusable(format!("holds {my_id:?}, which is not a number")))?;
-    match given {
-        _ if my_id != member.id && given.is_none() => Err(unusable(format!("holds {my_id}"))),
+        .map_err(|_| myid_error(format!("holds {my_id:?}, which is not a number")))?;
+    match configured {
+        _ if my_id != member.id && configured.is_none() => {
+            Err(myid_error(format!("holds {my_id}")))
+        }
         _ if my_id != member.id => Ok(None),
-        _ => agreed(member, given),
+        _ => reconcile_client_address(member, configured),
     }
 }

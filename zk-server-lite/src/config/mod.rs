@@ -1,12 +1,12 @@
 //! The configuration of a server, with the names and defaults of Apache ZooKeeper. [`zk_proto::properties`] reads the syntax of a `zoo.cfg`,
 //! and [`zoo_cfg`] knows its keys.
 
-mod complaint;
+mod diagnostics;
 mod ensemble;
-pub(crate) mod literal;
 mod members;
 mod no_effect;
 mod restrictions;
+pub(crate) mod suspicious;
 mod value;
 pub mod zoo_cfg;
 
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use zk_proto::frame::DEFAULT_MAX_FRAME;
+use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
 pub use ensemble::{EnsembleConfig, MemberConfig};
 
@@ -91,7 +91,7 @@ pub struct ServerConfig {
     /// `jute.maxbuffer`: the largest frame accepted, in bytes.
     pub jute_max_buffer: usize,
     /// `jute.maxbuffer.extrasize`: how many bytes longer than `jute_max_buffer` a transaction can be. `None`: as many as that.
-    pub jute_extra: Option<usize>,
+    pub jute_extra_size: Option<usize>,
     /// `clientTcpKeepAlive`.
     pub tcp_keep_alive: bool,
     /// `4lw.commands.whitelist`.
@@ -112,7 +112,7 @@ pub struct ServerConfig {
     /// `snapshot.compression.method`.
     pub snapshot_compression: SnapshotCompression,
     /// `autopurge.snapRetainCount`.
-    pub purge_retain: usize,
+    pub snap_retain_count: usize,
     /// `autopurge.purgeInterval`, in hours. 0: never.
     pub purge_interval_hours: u64,
     /// `extendedTypesEnabled`: TTL nodes.
@@ -130,7 +130,7 @@ pub struct ServerConfig {
     pub global_outstanding_limit: usize,
     /// `zkServerLite.maxUnsentBytes`, which Apache ZooKeeper does not have: a connection is closed when more bytes of events than this
     /// wait for a client that does not read.
-    pub max_unsent: usize,
+    pub max_unsent_bytes: usize,
     /// `znode.container.checkIntervalMs`.
     pub container_check_interval: Duration,
     /// `znode.container.maxPerMinute`.
@@ -153,8 +153,8 @@ impl Default for ServerConfig {
             max_client_cnxns: 60,
             max_cnxns: 0,
             sessionless_timeout: Duration::from_secs(10),
-            jute_max_buffer: DEFAULT_MAX_FRAME,
-            jute_extra: None,
+            jute_max_buffer: DEFAULT_MAX_FRAME_BYTES,
+            jute_extra_size: None,
             tcp_keep_alive: false,
             four_letter_words: Whitelist::Only(vec!["srvr".to_owned()]),
             snap_count: 100_000,
@@ -164,7 +164,7 @@ impl Default for ServerConfig {
             force_sync: true,
             trust_empty: false,
             snapshot_compression: SnapshotCompression::None,
-            purge_retain: 3,
+            snap_retain_count: 3,
             purge_interval_hours: 0,
             extended_types: false,
             enforce_quota: false,
@@ -172,7 +172,7 @@ impl Default for ServerConfig {
             super_digest: None,
             digest_auth: true,
             global_outstanding_limit: 1000,
-            max_unsent: 64 << 20,
+            max_unsent_bytes: 64 << 20,
             container_check_interval: Duration::from_secs(60),
             container_max_per_minute: 10_000,
             container_max_never_used: Duration::ZERO,
@@ -184,28 +184,34 @@ impl ServerConfig {
     /// The least session timeout given, in milliseconds.
     #[must_use]
     pub fn min_timeout_ms(&self) -> i32 {
-        self.min_session_timeout.unwrap_or_else(|| self.ticks(2))
+        self.min_session_timeout
+            .unwrap_or_else(|| self.ticks_to_ms(2))
     }
 
     /// The greatest session timeout given, in milliseconds.
     #[must_use]
     pub fn max_timeout_ms(&self) -> i32 {
-        self.max_session_timeout.unwrap_or_else(|| self.ticks(20))
+        self.max_session_timeout
+            .unwrap_or_else(|| self.ticks_to_ms(20))
     }
 
     /// The longest entry that Apache ZooKeeper reads from a log with this configuration, in bytes.
-    pub(crate) fn max_txn(&self) -> usize {
-        let extra = self.jute_extra.unwrap_or(self.jute_max_buffer);
-        let most = self.jute_max_buffer.saturating_add(extra.max(1024));
+    pub(crate) fn max_txn_bytes(&self) -> usize {
+        let extra = self.jute_extra_size.unwrap_or(self.jute_max_buffer);
+        let max = self.jute_max_buffer.saturating_add(extra.max(1024));
         // The length of a frame is a signed word, and the reply to a multi may be four times as long as the multi.
-        most.min(i32::MAX as usize / 4)
+        max.min(i32::MAX as usize / 4)
     }
 
-    fn ticks(&self, count: u32) -> i32 {
+    fn ticks_to_ms(&self, count: u32) -> i32 {
         i32::try_from(self.tick_ms.saturating_mul(count)).unwrap_or(i32::MAX)
     }
 
-    pub(crate) fn engine(&self, secret: Option<Secret>, session_start: u64) -> EngineConfig {
+    pub(crate) fn engine_config(
+        &self,
+        secret: Option<Secret>,
+        session_id_seed: u64,
+    ) -> EngineConfig {
         let ensemble = self.ensemble.as_ref();
         EngineConfig {
             tick: Duration::from_millis(u64::from(self.tick_ms.max(1))),
@@ -218,20 +224,20 @@ impl ServerConfig {
                 || EngineConfig::default().leader_wait,
                 |ensemble| ensemble.leader_wait,
             ),
-            session_start,
+            session_id_seed,
             extended_types: self.extended_types,
             enforce_quota: self.enforce_quota,
             skip_acl: self.skip_acl,
             super_digest: self.super_digest.clone(),
             digest_auth: self.digest_auth,
             global_outstanding_limit: self.global_outstanding_limit,
-            max_unsent: self.max_unsent,
-            max_txn: self.max_txn(),
+            max_unsent_bytes: self.max_unsent_bytes,
+            max_txn_bytes: self.max_txn_bytes(),
             container_check_interval: self.container_check_interval,
             container_max_per_minute: self.container_max_per_minute,
             container_max_never_used: self.container_max_never_used,
             secret,
-            piece: Budget::PIECE,
+            work_limit: Budget::DEFAULT_LIMIT,
         }
     }
 }
@@ -240,6 +246,6 @@ impl ServerConfig {
 #[cfg(feature = "unstable-internals")]
 impl From<&ServerConfig> for EngineConfig {
     fn from(config: &ServerConfig) -> Self {
-        config.engine(Some([0; 32].into()), 0)
+        config.engine_config(Some([0; 32].into()), 0)
     }
 }

@@ -4,10 +4,10 @@
 pub(super) const ENSEMBLE: &str = "ensemble";
 
 /// What keys belong to that are about how Apache ZooKeeper does something.
-pub(super) const NO_SETTING: &str = "setting of its own for it";
+pub(super) const TUNING: &str = "setting of its own for it";
 
 /// Keys of what this server does not have, by feature. A name ending in `.` stands for all that begin with it.
-const NO_EFFECT: &[(&str, &[&str])] = &[
+const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     (
         "TLS",
         &[
@@ -67,7 +67,7 @@ const NO_EFFECT: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        NO_SETTING,
+        TUNING,
         &[
             "emulate353TTLNodes",
             "maxResponseCacheSize",
@@ -116,11 +116,11 @@ const NO_EFFECT: &[(&str, &[&str])] = &[
 ];
 
 /// What a key without effect belongs to.
-pub(super) fn feature(key: &str) -> Option<&'static str> {
-    let belongs =
+pub(super) fn feature_of(key: &str) -> Option<&'static str> {
+    let matches_key =
         |name: &&str| *name == key || (name.ends_with(['.', '_']) && key.starts_with(name));
-    NO_EFFECT
+    IGNORED_KEYS_BY_FEATURE
         .iter()
-        .find(|(_, keys)| keys.iter().any(&belongs))
+        .find(|(_, keys)| keys.iter().any(&matches_key))
         .map(|(feature, _)| *feature)
 }

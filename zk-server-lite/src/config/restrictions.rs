@@ -7,9 +7,9 @@ use std::fs::File;
 
 use zk_proto::properties::Property;
 
-use super::complaint::ConfigError;
+use super::diagnostics::ConfigError;
 use super::value::Value;
-use super::zoo_cfg::{plain, without_byte_order_mark};
+use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 
 /// The package of Apache ZooKeeper's own authentication providers.
 const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
@@ -30,27 +30,30 @@ pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
         later.any(|other| other.key == property.key)
     };
     let enforcement_is_disabled = properties.iter().any(|property| {
-        plain(&property.key) == "enforce.auth.enabled" && Value::new(property).truth() == Ok(false)
+        strip_jvm_prefix(&property.key) == "enforce.auth.enabled"
+            && Value::new(property).boolean() == Ok(false)
     });
-    let effective = properties.iter().filter(|one| !is_overridden(one));
+    let effective = properties
+        .iter()
+        .filter(|property| !is_overridden(property));
     effective
-        .filter_map(|property| check_one(property, enforcement_is_disabled).err())
+        .filter_map(|property| check_property(property, enforcement_is_disabled).err())
         .collect()
 }
 
-fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), ConfigError> {
-    let spelled = without_byte_order_mark(&property.key).unwrap_or(&property.key);
-    if spelled.starts_with("-D") {
-        return Err(ConfigError::Contradiction(format!(
+fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<(), ConfigError> {
+    let raw_key = strip_byte_order_mark(&property.key).unwrap_or(&property.key);
+    if raw_key.starts_with("-D") {
+        return Err(ConfigError::Invalid(format!(
             "line {}: a JVM flag has no effect in zoo.cfg; write -Dzookeeper.KEY=VALUE as KEY=VALUE",
             property.line
         )));
     }
     // A key in the wrong case still shows what the operator intends.
-    let key = plain(spelled).to_ascii_lowercase();
+    let key = strip_jvm_prefix(raw_key).to_ascii_lowercase();
     let key = key.as_str();
     let text = property.value.trim();
-    let is_true = || Value::new(property).truth();
+    let is_true = || Value::new(property).boolean();
     let tls_key = key.strip_prefix("ssl.");
     let tls_key = tls_key.map(|rest| rest.strip_prefix("quorum.").unwrap_or(rest));
     let feature = match (key, tls_key) {
@@ -81,24 +84,24 @@ fn check_one(property: &Property, enforcement_is_disabled: bool) -> Result<(), C
         {
             return File::open(text).map(drop).map_err(|error| {
                 let line = property.line;
-                ConfigError::Contradiction(format!(
-                    "line {line}: {spelled}: cannot read the file: {error}"
+                ConfigError::Invalid(format!(
+                    "line {line}: {raw_key}: cannot read the file: {error}"
                 ))
             });
         }
-        _ if key.starts_with("authprovider.") && !only_grants(text) => {
+        _ if key.starts_with("authprovider.") && !is_granting_provider(text) => {
             "such authentication provider"
         }
         _ => return Ok(()),
     };
     Err(ConfigError::Unenforceable {
         line: property.line,
-        key: spelled.to_owned(),
+        key: raw_key.to_owned(),
         feature,
     })
 }
 
-fn only_grants(class: &str) -> bool {
+fn is_granting_provider(class: &str) -> bool {
     let name = class.strip_prefix(PROVIDER_PACKAGE);
     name.is_some_and(|name| GRANTING_PROVIDERS.contains(&name))
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::Whitelist;
-use super::complaint::ConfigError;
+use super::diagnostics::ConfigError;
 use crate::four_letter::Word;
 use zk_proto::properties::Property;
 
@@ -18,9 +18,9 @@ impl<'a> Value<'a> {
         Self(property)
     }
 
-    pub(super) fn refuse(&self, expected: &'static str) -> ConfigError {
+    pub(super) fn invalid(&self, expected: &'static str) -> ConfigError {
         let Property { line, key, value } = self.0;
-        ConfigError::Value {
+        ConfigError::InvalidValue {
             line: *line,
             key: key.clone(),
             value: value.clone(),
@@ -40,16 +40,16 @@ impl<'a> Value<'a> {
             Some(number) => number.to_string().parse(),
             None => text.parse(),
         };
-        parsed.map_err(|_| self.refuse(expected))
+        parsed.map_err(|_| self.invalid(expected))
     }
 
     /// How many of something: any integer, as in Java, where less than none is none (which often means "no limit").
-    pub(super) fn count<T: TryFrom<i32> + Default>(&self) -> Result<T, ConfigError> {
-        self.or_zero("a number")
+    pub(super) fn non_negative<T: TryFrom<i32> + Default>(&self) -> Result<T, ConfigError> {
+        self.non_negative_with_hint("a number")
     }
 
-    /// As [`count`](Self::count), of something with a unit.
-    pub(super) fn or_zero<T: TryFrom<i32> + Default>(
+    /// As [`non_negative`](Self::non_negative), of something with a unit.
+    pub(super) fn non_negative_with_hint<T: TryFrom<i32> + Default>(
         &self,
         expected: &'static str,
     ) -> Result<T, ConfigError> {
@@ -58,7 +58,7 @@ impl<'a> Value<'a> {
     }
 
     /// `-1` stands for the default. A session without any time ends at the next tick, and Apache ZooKeeper takes that.
-    pub(super) fn timeout(&self) -> Result<Option<i32>, ConfigError> {
+    pub(super) fn session_timeout(&self) -> Result<Option<i32>, ConfigError> {
         let ms: i32 = self.number("milliseconds, or -1")?;
         Ok((ms != -1).then_some(ms.max(0)))
     }
@@ -67,17 +67,17 @@ impl<'a> Value<'a> {
         self.number("milliseconds").map(Duration::from_millis)
     }
 
-    pub(super) fn truth(&self) -> Result<bool, ConfigError> {
+    pub(super) fn boolean(&self) -> Result<bool, ConfigError> {
         match self.0.value.trim().to_ascii_lowercase().as_str() {
             "true" | "yes" => Ok(true),
             "false" | "no" => Ok(false),
-            _ => Err(self.refuse("true or false")),
+            _ => Err(self.invalid("true or false")),
         }
     }
 
     pub(super) fn path(&self) -> Result<PathBuf, ConfigError> {
         match self.0.value.trim() {
-            "" => Err(self.refuse("a directory")),
+            "" => Err(self.invalid("a directory")),
             path => Ok(PathBuf::from(path)),
         }
     }
@@ -88,7 +88,7 @@ pub(super) fn kibibytes(value: &Value<'_>) -> Result<u64, ConfigError> {
     let size: i64 = value.number("kibibytes")?;
     match u64::try_from(size).unwrap_or(0) {
         size if size.checked_mul(1024).is_some() => Ok(size),
-        _ => Err(value.refuse("kibibytes")),
+        _ => Err(value.invalid("kibibytes")),
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String>
 /// A name or an address, in brackets or not.
 pub(super) fn resolve(value: &Value<'_>) -> Result<IpAddr, ConfigError> {
     resolve_host(&value.0.value)
-        .ok_or_else(|| value.refuse("an address of this machine, or a name that resolves to one"))
+        .ok_or_else(|| value.invalid("an address of this machine, or a name that resolves to one"))
 }
 
 /// As [`resolve`], without a key to name in an error.

@@ -9,20 +9,20 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use super::ensemble::Settings;
-use super::members::{self, Member, is_ensemble, standalone_address};
-use super::no_effect::{ENSEMBLE, NO_SETTING, feature};
+use super::ensemble::EnsembleSettings;
+use super::members::{self, ServerLine, is_ensemble, standalone_address};
+use super::no_effect::{ENSEMBLE, TUNING, feature_of};
 use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
-use super::{ServerConfig, SnapshotCompression, literal, restrictions};
+use super::{ServerConfig, SnapshotCompression, restrictions, suspicious};
 use zk_proto::properties::{self, Property};
 
-pub use super::complaint::{ConfigError, ConfigErrors, ConfigWarning, Oddity};
+pub use super::diagnostics::{ConfigError, ConfigErrors, ConfigWarning, SuspiciousValue};
 pub use zk_proto::properties::MalformedEscape;
 
 /// The result of reading a `zoo.cfg`. Look at the warnings too, above all when there is an error.
 #[derive(Debug)]
 #[must_use = "warnings are to be shown, whether or not the configuration can be used"]
-pub struct Reading {
+pub struct ParsedConfig {
     /// The configuration. Errors when values are malformed, required keys are missing, or the file describes an ensemble that this server cannot join.
     pub config: Result<ServerConfig, ConfigErrors>,
     /// Settings that may not do what was meant.
@@ -33,10 +33,10 @@ pub struct Reading {
 ///
 /// # Errors
 /// When the file cannot be read.
-pub fn read(file: &Path) -> io::Result<Reading> {
+pub fn read(file: &Path) -> io::Result<ParsedConfig> {
     let bytes = std::fs::read(file)?;
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return Ok(Reading {
+        return Ok(ParsedConfig {
             config: Err(ConfigError::Utf16.into()),
             warnings: Vec::new(),
         });
@@ -57,28 +57,28 @@ pub fn read(file: &Path) -> io::Result<Reading> {
 /// );
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
 /// ```
-pub fn parse(text: &str) -> Reading {
+pub fn parse(text: &str) -> ParsedConfig {
     parse_text(text, false)
 }
 
 /// `latin1` is whether characters beyond ASCII are bytes that Java took for them.
-fn parse_text(text: &str, latin1: bool) -> Reading {
+fn parse_text(text: &str, latin1: bool) -> ParsedConfig {
     let mut warnings = Vec::new();
-    let config = configuration(text, latin1, &mut warnings);
-    Reading { config, warnings }
+    let config = build_config(text, latin1, &mut warnings);
+    ParsedConfig { config, warnings }
 }
 
-fn configuration(
+fn build_config(
     text: &str,
     latin1: bool,
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<ServerConfig, ConfigErrors> {
     let lines: Vec<_> = text.lines().collect();
     let properties = properties::parse(text).map_err(ConfigError::from)?;
-    let mut draft = Draft::default();
+    let mut builder = ConfigBuilder::default();
     let mut errors = restrictions::check(&properties);
-    for (at, property) in properties.iter().enumerate() {
-        if let Some(key) = without_byte_order_mark(&property.key) {
+    for (index, property) in properties.iter().enumerate() {
+        if let Some(key) = strip_byte_order_mark(&property.key) {
             if !key.is_empty() && !key.starts_with(['#', '!']) {
                 warnings.push(ConfigWarning::ByteOrderMark {
                     line: property.line,
@@ -87,23 +87,23 @@ fn configuration(
             }
             continue;
         }
-        let key = plain(&property.key);
+        let key = strip_jvm_prefix(&property.key);
         // Java keeps the last value of a key, and looks at no other.
-        let mut later = properties[at + 1..].iter();
-        if let Some(last) = later.rfind(|later| plain(&later.key) == key) {
-            warnings.push(ConfigWarning::SetAgain {
+        let mut later = properties[index + 1..].iter();
+        if let Some(last) = later.rfind(|later| strip_jvm_prefix(&later.key) == key) {
+            warnings.push(ConfigWarning::DuplicateKey {
                 line: property.line,
                 key: property.key.clone(),
-                again: last.line,
+                overriding_line: last.line,
             });
             continue;
         }
-        let beyond_ascii = latin1
+        let is_non_ascii = latin1
             && lines
                 .get(property.line - 1)
                 .is_some_and(|line| !line.is_ascii());
-        warnings.extend(literal::oddity(property, key, beyond_ascii));
-        if let Err(error) = draft.take(property, key, warnings) {
+        warnings.extend(suspicious::check(property, key, is_non_ascii));
+        if let Err(error) = builder.apply(property, key, warnings) {
             errors.push(error);
         }
     }
@@ -113,44 +113,44 @@ fn configuration(
             matches!(error, ConfigError::Unenforceable { line, .. } if *line == warning.line())
         })
     });
-    let config = draft.finish(&mut errors, warnings);
-    match ConfigErrors::of(errors) {
+    let config = builder.build(&mut errors, warnings);
+    match ConfigErrors::from_vec(errors) {
         Some(errors) => Err(errors),
         None => Ok(config),
     }
 }
 
 /// A key without the prefix of JVM properties.
-pub(super) fn plain(key: &str) -> &str {
-    key.strip_prefix(PREFIX).unwrap_or(key)
+pub(super) fn strip_jvm_prefix(key: &str) -> &str {
+    key.strip_prefix(JVM_PROPERTY_PREFIX).unwrap_or(key)
 }
 
 /// Returns the rest of a key that starts with a byte order mark.
-pub(super) fn without_byte_order_mark(key: &str) -> Option<&str> {
+pub(super) fn strip_byte_order_mark(key: &str) -> Option<&str> {
     let mut marks = BYTE_ORDER_MARKS.iter();
     marks.find_map(|mark| key.strip_prefix(mark))
 }
 
 /// Apache ZooKeeper's prefix for JVM properties.
-const PREFIX: &str = "zookeeper.";
+const JVM_PROPERTY_PREFIX: &str = "zookeeper.";
 
 /// The mark as one character, and as Java reads its three bytes.
 const BYTE_ORDER_MARKS: [&str; 2] = ["\u{feff}", "\u{ef}\u{bb}\u{bf}"];
 
 /// What was read so far.
 #[derive(Debug)]
-struct Draft {
+struct ConfigBuilder {
     config: ServerConfig,
     port: Option<u16>,
     address: Option<IpAddr>,
     secure_port_line: Option<usize>,
-    members: Vec<Member>,
+    members: Vec<ServerLine>,
     standalone_enabled: bool,
     /// What counts only for a member of an ensemble.
-    settings: Settings,
+    ensemble_settings: EnsembleSettings,
 }
 
-impl Default for Draft {
+impl Default for ConfigBuilder {
     fn default() -> Self {
         Self {
             config: ServerConfig::default(),
@@ -159,13 +159,13 @@ impl Default for Draft {
             secure_port_line: None,
             members: Vec::new(),
             standalone_enabled: true,
-            settings: Settings::default(),
+            ensemble_settings: EnsembleSettings::default(),
         }
     }
 }
 
-impl Draft {
-    fn take(
+impl ConfigBuilder {
+    fn apply(
         &mut self,
         property: &Property,
         key: &str,
@@ -188,58 +188,58 @@ impl Draft {
             "tickTime" => {
                 config.tick_ms = value.number("milliseconds, at least 1")?;
                 if config.tick_ms == 0 {
-                    return Err(value.refuse("milliseconds, at least 1"));
+                    return Err(value.invalid("milliseconds, at least 1"));
                 }
             }
-            "minSessionTimeout" => config.min_session_timeout = value.timeout()?,
-            "maxSessionTimeout" => config.max_session_timeout = value.timeout()?,
-            "maxClientCnxns" => config.max_client_cnxns = value.count()?,
-            "maxCnxns" => config.max_cnxns = value.count()?,
+            "minSessionTimeout" => config.min_session_timeout = value.session_timeout()?,
+            "maxSessionTimeout" => config.max_session_timeout = value.session_timeout()?,
+            "maxClientCnxns" => config.max_client_cnxns = value.non_negative()?,
+            "maxCnxns" => config.max_cnxns = value.non_negative()?,
             "nio.sessionlessCnxnTimeout" => config.sessionless_timeout = value.millis()?,
             "jute.maxbuffer" => {
                 config.jute_max_buffer = value.number("bytes")?;
                 if i32::try_from(config.jute_max_buffer).is_err() {
-                    return Err(value.refuse("bytes, below 2 GiB"));
+                    return Err(value.invalid("bytes, below 2 GiB"));
                 }
             }
-            "jute.maxbuffer.extrasize" => config.jute_extra = Some(value.count()?),
-            "clientTcpKeepAlive" => config.tcp_keep_alive = value.truth()?,
+            "jute.maxbuffer.extrasize" => config.jute_extra_size = Some(value.non_negative()?),
+            "clientTcpKeepAlive" => config.tcp_keep_alive = value.boolean()?,
             "4lw.commands.whitelist" => {
                 config.four_letter_words = whitelist(&property.value);
                 let unknown = unknown_words(&config.four_letter_words);
-                warnings.extend(unknown.map(|word| ConfigWarning::UnknownWord {
+                warnings.extend(unknown.map(|word| ConfigWarning::UnknownFourLetterWord {
                     line: property.line,
                     word,
                 }));
             }
-            "snapCount" => config.snap_count = value.count()?,
+            "snapCount" => config.snap_count = value.non_negative()?,
             "snapSizeLimitInKb" => config.snap_size_limit_kb = kibibytes(&value)?,
             "preAllocSize" => config.pre_alloc_kb = kibibytes(&value)?,
             "txnLogSizeLimitInKb" => config.txn_log_size_limit_kb = kibibytes(&value)?,
-            "forceSync" => config.force_sync = value.truth()?,
-            "snapshot.trust.empty" => config.trust_empty = value.truth()?,
+            "forceSync" => config.force_sync = value.boolean()?,
+            "snapshot.trust.empty" => config.trust_empty = value.boolean()?,
             "snapshot.compression.method" => {
                 config.snapshot_compression = match property.value.trim() {
                     "" => SnapshotCompression::None,
                     "gz" => SnapshotCompression::Gzip,
                     "snappy" => SnapshotCompression::Snappy,
-                    _ => return Err(value.refuse("gz, snappy or nothing")),
+                    _ => return Err(value.invalid("gz, snappy or nothing")),
                 }
             }
             "autopurge.snapRetainCount" => {
-                config.purge_retain = value.or_zero::<usize>("a number")?.max(3)
+                config.snap_retain_count = value.non_negative_with_hint::<usize>("a number")?.max(3)
             }
             "autopurge.purgeInterval" => {
-                config.purge_interval_hours = value.or_zero("hours, 0 for never")?
+                config.purge_interval_hours = value.non_negative_with_hint("hours, 0 for never")?
             }
-            "extendedTypesEnabled" => config.extended_types = value.truth()?,
-            "enforceQuota" => config.enforce_quota = value.truth()?,
+            "extendedTypesEnabled" => config.extended_types = value.boolean()?,
+            "enforceQuota" => config.enforce_quota = value.boolean()?,
             // Apache ZooKeeper checks ACLs unless this is exactly "yes". Reading "true" as "yes"
             // would disable the checks of a server that this one replaces.
             "skipACL" => {
-                config.skip_acl = value.truth()?;
+                config.skip_acl = value.boolean()?;
                 if config.skip_acl && property.value.trim() != "yes" {
-                    return Err(value.refuse("yes or no"));
+                    return Err(value.invalid("yes or no"));
                 }
             }
             "DigestAuthenticationProvider.superDigest" => {
@@ -248,49 +248,51 @@ impl Draft {
             }
             // Apache ZooKeeper reads "yes" as false here.
             "DigestAuthenticationProvider.enabled" => {
-                config.digest_auth = value.truth()?;
+                config.digest_auth = value.boolean()?;
                 if config.digest_auth && !property.value.trim().eq_ignore_ascii_case("true") {
-                    return Err(value.refuse("true or false"));
+                    return Err(value.invalid("true or false"));
                 }
             }
             "requireClientAuthScheme" => {
                 let line = property.line;
                 warnings.push(ConfigWarning::RequireClientAuthScheme { line });
             }
-            "globalOutstandingLimit" => config.global_outstanding_limit = value.count()?,
+            "globalOutstandingLimit" => config.global_outstanding_limit = value.non_negative()?,
             "zkServerLite.maxUnsentBytes" => {
-                config.max_unsent = value.number("bytes, at least 1")?;
-                if config.max_unsent == 0 {
-                    return Err(value.refuse("bytes, at least 1"));
+                config.max_unsent_bytes = value.number("bytes, at least 1")?;
+                if config.max_unsent_bytes == 0 {
+                    return Err(value.invalid("bytes, at least 1"));
                 }
             }
             "znode.container.checkIntervalMs" => {
                 config.container_check_interval = value.millis()?;
                 if config.container_check_interval.is_zero() {
-                    return Err(value.refuse("milliseconds, at least 1"));
+                    return Err(value.invalid("milliseconds, at least 1"));
                 }
             }
-            "znode.container.maxPerMinute" => config.container_max_per_minute = value.count()?,
+            "znode.container.maxPerMinute" => {
+                config.container_max_per_minute = value.non_negative()?
+            }
             "znode.container.maxNeverUsedIntervalMs" => {
                 config.container_max_never_used = value.millis()?
             }
-            "dynamicConfigFile" => self.read_members(property)?,
-            "standaloneEnabled" => self.standalone_enabled = value.truth()?,
+            "dynamicConfigFile" => self.read_dynamic_config(property)?,
+            "standaloneEnabled" => self.standalone_enabled = value.boolean()?,
             _ if key.starts_with("server.") => {
-                let member = Member::read(property, &key["server.".len()..])?;
+                let member = ServerLine::parse(property, &key["server.".len()..])?;
                 members::add(&mut self.members, member)?;
             }
-            _ if self.settings.take(property, key)? => {}
-            _ => warnings.push(match feature(key) {
+            _ if self.ensemble_settings.apply(property, key)? => {}
+            _ => warnings.push(match feature_of(key) {
                 Some(feature) => ConfigWarning::NoEffect {
                     line: property.line,
                     key: property.key.clone(),
                     feature,
                 },
-                None if property.value.is_empty() => ConfigWarning::NoValue {
+                None if property.value.is_empty() => ConfigWarning::MissingValue {
                     line: property.line,
                 },
-                None => ConfigWarning::Unknown {
+                None => ConfigWarning::UnknownKey {
                     line: property.line,
                     key: property.key.clone(),
                 },
@@ -300,107 +302,112 @@ impl Draft {
     }
 
     /// The members can stand in a file of their own.
-    fn read_members(&mut self, property: &Property) -> Result<(), ConfigError> {
+    fn read_dynamic_config(&mut self, property: &Property) -> Result<(), ConfigError> {
         let file = Value::new(property).path()?;
-        let unusable = |problem: String| {
+        let file_error = |problem: String| {
             let (line, file) = (property.line, file.display());
-            ConfigError::Contradiction(format!("line {line}: dynamicConfigFile: {file}: {problem}"))
+            ConfigError::Invalid(format!("line {line}: dynamicConfigFile: {file}: {problem}"))
         };
-        let text = std::fs::read_to_string(&file).map_err(|error| unusable(error.to_string()))?;
-        let properties = properties::parse(&text).map_err(|error| unusable(error.to_string()))?;
+        let text = std::fs::read_to_string(&file).map_err(|error| file_error(error.to_string()))?;
+        let properties = properties::parse(&text).map_err(|error| file_error(error.to_string()))?;
         if let Some(error) = restrictions::check(&properties).first() {
-            return Err(unusable(error.to_string()));
+            return Err(file_error(error.to_string()));
         }
         for property in &properties {
-            let taken = match property.key.strip_prefix("server.") {
-                Some(id) => Member::read(property, id)
+            let result = match property.key.strip_prefix("server.") {
+                Some(id) => ServerLine::parse(property, id)
                     .and_then(|member| members::add(&mut self.members, member)),
                 None if property.key == "version" => Ok(()),
-                None => match self.settings.take(property, &property.key) {
-                    Ok(false) => Err(ConfigError::Contradiction(format!(
+                None => match self.ensemble_settings.apply(property, &property.key) {
+                    Ok(false) => Err(ConfigError::Invalid(format!(
                         "line {}: {} has no effect in this file; move it to zoo.cfg",
                         property.line, property.key
                     ))),
-                    taken => taken.map(drop),
+                    applied => applied.map(drop),
                 },
             };
-            taken.map_err(|error| unusable(error.to_string()))?;
+            result.map_err(|error| file_error(error.to_string()))?;
         }
         Ok(())
     }
 
     /// Adds what no single line tells. What follows only from a value that was refused is not reported.
-    fn finish(
+    fn build(
         mut self,
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) -> ServerConfig {
-        let refused = |errors: &[ConfigError], keys: &[&str]| {
+        let has_invalid_value = |errors: &[ConfigError], keys: &[&str]| {
             errors.iter().any(|error| {
-                matches!(error, ConfigError::Value { key, .. } if keys.contains(&plain(key)))
+                matches!(error, ConfigError::InvalidValue { key, .. } if keys.contains(&strip_jvm_prefix(key)))
             })
         };
         let config = &mut self.config;
-        let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let given = self
+        let wildcard = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let configured = self
             .port
-            .map(|port| SocketAddr::new(self.address.unwrap_or(any), port));
-        let port_is_refused = refused(errors, &["clientPort", "clientPortAddress"]);
-        if given.is_none() && self.address.is_some() && !port_is_refused {
-            errors.push(ConfigError::Contradiction(
+            .map(|port| SocketAddr::new(self.address.unwrap_or(wildcard), port));
+        let has_port_error = has_invalid_value(errors, &["clientPort", "clientPortAddress"]);
+        if configured.is_none() && self.address.is_some() && !has_port_error {
+            errors.push(ConfigError::Invalid(
                 "clientPortAddress is set but clientPort is not".to_owned(),
             ));
         }
         let mut my_id = None;
         // A member whose line cannot be read may be this one.
-        let members_are_refused = errors.iter().any(ConfigError::is_about_members);
-        let is_member = members_are_refused || is_ensemble(&self.members, self.standalone_enabled);
-        let own = match &config.data_dir {
-            Some(_) if port_is_refused || members_are_refused => Ok(None),
+        let has_server_line_error = errors.iter().any(ConfigError::is_server_line_error);
+        let is_member =
+            has_server_line_error || is_ensemble(&self.members, self.standalone_enabled);
+        let local_address = match &config.data_dir {
+            Some(_) if has_port_error || has_server_line_error => Ok(None),
             Some(data_dir) if is_ensemble(&self.members, self.standalone_enabled) => {
-                members::own(&self.members, data_dir, given).map(|(id, own)| {
-                    my_id = Some(id);
-                    own
-                })
+                members::find_local_member(&self.members, data_dir, configured).map(
+                    |(id, address)| {
+                        my_id = Some(id);
+                        address
+                    },
+                )
             }
-            Some(data_dir) => standalone_address(&self.members, data_dir, given),
+            Some(data_dir) => standalone_address(&self.members, data_dir, configured),
             None => Ok(None),
         };
         if let Some(my_id) = my_id {
             if config.extended_types && my_id >= 255 {
-                errors.push(ConfigError::Contradiction(format!(
+                errors.push(ConfigError::Invalid(format!(
                     "extendedTypesEnabled needs a myid below 255, and it is {my_id}: ephemeral nodes would be taken for such that have a TTL"
                 )));
             }
-            let members = members::configs(self.members);
-            let ensemble = self.settings.finish(my_id, members, errors, warnings);
+            let members = members::into_configs(self.members);
+            let ensemble = self
+                .ensemble_settings
+                .build(my_id, members, errors, warnings);
             config.ensemble = Some(ensemble);
             for warning in warnings.iter_mut() {
                 if let ConfigWarning::NoEffect { feature, .. } = warning
                     && *feature == ENSEMBLE
                 {
-                    *feature = NO_SETTING;
+                    *feature = TUNING;
                 }
             }
         } else if !is_member {
-            warnings.extend(self.settings.without_effect());
+            warnings.extend(self.ensemble_settings.into_standalone_warnings());
         }
         warnings.sort_by_key(ConfigWarning::line);
-        if config.data_dir.is_none() && !refused(errors, &["dataDir"]) {
+        if config.data_dir.is_none() && !has_invalid_value(errors, &["dataDir"]) {
             errors.push(ConfigError::Missing("dataDir"));
         }
-        match own {
+        match local_address {
             // Without TLS the plain port is the only way in.
-            Ok(own) => config.client_address = own.or(given),
+            Ok(address) => config.client_address = address.or(configured),
             Err(error) => {
                 errors.push(error);
-                config.client_address = given;
+                config.client_address = configured;
             }
         }
-        let told = port_is_refused
+        let already_reported = has_port_error
             || self.address.is_some()
-            || errors.iter().any(ConfigError::is_about_members);
-        if config.client_address.is_none() && !told {
+            || errors.iter().any(ConfigError::is_server_line_error);
+        if config.client_address.is_none() && !already_reported {
             errors.push(match self.secure_port_line {
                 // As the only port, it admits TLS clients only.
                 Some(line) => ConfigError::Unenforceable {
@@ -411,11 +418,11 @@ impl Draft {
                 None => ConfigError::Missing("clientPort"),
             });
         }
-        let (least, greatest) = (config.min_timeout_ms(), config.max_timeout_ms());
-        let limits = ["tickTime", "minSessionTimeout", "maxSessionTimeout"];
-        if least > greatest && !refused(errors, &limits) {
-            errors.push(ConfigError::Contradiction(format!(
-                "minSessionTimeout {least} is above maxSessionTimeout {greatest}"
+        let (min, max) = (config.min_timeout_ms(), config.max_timeout_ms());
+        let timeout_keys = ["tickTime", "minSessionTimeout", "maxSessionTimeout"];
+        if min > max && !has_invalid_value(errors, &timeout_keys) {
+            errors.push(ConfigError::Invalid(format!(
+                "minSessionTimeout {min} is above maxSessionTimeout {max}"
             )));
         }
         self.config

@@ -14,64 +14,64 @@ use crate::time::Time;
 pub(crate) struct Clock {
     start: Instant,
     /// The moment from which it followed another clock: what that clock showed, and what this one showed.
-    followed: OnceLock<(Instant, Duration)>,
-    /// Whether it stands at `shown`. Otherwise it runs with the system.
-    stands: AtomicBool,
+    anchor: OnceLock<(Instant, Duration)>,
+    /// Whether it stands at `paused_nanos`. Otherwise it runs with the system.
+    is_paused: AtomicBool,
     /// Nanoseconds since its start.
-    shown: AtomicU64,
+    paused_nanos: AtomicU64,
     /// The difference to the system's clock while it runs, in nanoseconds.
-    ahead: AtomicI64,
+    offset_nanos: AtomicI64,
 }
 
 impl Clock {
     pub(crate) fn new() -> Self {
         Self {
             start: Instant::now(),
-            followed: OnceLock::new(),
-            stands: AtomicBool::new(false),
-            shown: AtomicU64::new(0),
-            ahead: AtomicI64::new(0),
+            anchor: OnceLock::new(),
+            is_paused: AtomicBool::new(false),
+            paused_nanos: AtomicU64::new(0),
+            offset_nanos: AtomicI64::new(0),
         }
     }
 
     pub(crate) fn now(&self) -> Time {
-        let nanos = if self.stands() {
-            self.shown.load(Ordering::Acquire)
+        let nanos = if self.is_paused() {
+            self.paused_nanos.load(Ordering::Acquire)
         } else {
-            self.running()
-                .saturating_add_signed(self.ahead.load(Ordering::Acquire))
+            self.system_nanos()
+                .saturating_add_signed(self.offset_nanos.load(Ordering::Acquire))
         };
-        Time::after(Duration::from_nanos(nanos))
+        Time::from_duration(Duration::from_nanos(nanos))
     }
 
     /// Nanoseconds that the system's clock counted since the start.
-    fn running(&self) -> u64 {
+    fn system_nanos(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Whether it moves only with another clock.
-    pub(crate) fn stands(&self) -> bool {
-        self.stands.load(Ordering::Acquire)
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
     }
 
     /// Moves on as far as the other clock has moved, which shows `other` now. Then it stands until the next call.
-    pub(crate) fn follow(&self, other: Instant) {
+    pub(crate) fn sync_to(&self, other: Instant) {
         let now = self.now().since(Time::default());
-        let (theirs, ours) = *self.followed.get_or_init(|| (other, now));
-        let moved = ours + other.saturating_duration_since(theirs);
-        let reached = moved.max(now);
-        let nanos = u64::try_from(reached.as_nanos()).unwrap_or(u64::MAX);
-        self.shown.fetch_max(nanos, Ordering::AcqRel);
-        self.stands.store(true, Ordering::Release);
+        let (other_anchor, own_anchor) = *self.anchor.get_or_init(|| (other, now));
+        let advanced = own_anchor + other.saturating_duration_since(other_anchor);
+        let target = advanced.max(now);
+        let nanos = u64::try_from(target.as_nanos()).unwrap_or(u64::MAX);
+        self.paused_nanos.fetch_max(nanos, Ordering::AcqRel);
+        self.is_paused.store(true, Ordering::Release);
     }
 
     /// Runs with the system again, from the time that it shows.
-    pub(crate) fn run_on(&self) {
-        if self.stands() {
-            let ahead =
-                self.shown.load(Ordering::Acquire).cast_signed() - self.running().cast_signed();
-            self.ahead.store(ahead, Ordering::Release);
-            self.stands.store(false, Ordering::Release);
+    pub(crate) fn resume(&self) {
+        if self.is_paused() {
+            let offset_nanos = self.paused_nanos.load(Ordering::Acquire).cast_signed()
+                - self.system_nanos().cast_signed();
+            self.offset_nanos.store(offset_nanos, Ordering::Release);
+            self.is_paused.store(false, Ordering::Release);
         }
     }
 }
@@ -90,23 +90,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_follows_another_clock_and_never_goes_back() {
+    fn clock_tracks_paused_time_and_stays_monotonic() {
         let hour = Duration::from_secs(3600);
         let clock = Clock::new();
         let before = clock.now();
         let other = Instant::now() + Duration::from_secs(500);
-        clock.follow(other);
+        clock.sync_to(other);
         let first = clock.now();
         assert!(first >= before && first.since(before) < hour);
         assert_eq!(clock.now(), first, "it stands still");
-        clock.follow(other + hour);
+        clock.sync_to(other + hour);
         assert_eq!(clock.now().since(first), hour);
-        clock.follow(other);
+        clock.sync_to(other);
         assert_eq!(clock.now().since(first), hour);
-        clock.run_on();
-        let running = clock.now();
-        assert!(running.since(first) >= hour);
-        while clock.now() == running {
+        clock.resume();
+        let resumed = clock.now();
+        assert!(resumed.since(first) >= hour);
+        while clock.now() == resumed {
             std::thread::yield_now();
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! With `forceSync`, transactions go to the log thread in groups. It writes a group and forces it to the disk; meanwhile the
 //! next group collects. If there is none, the thread tells the engine and sends the answers itself, which is the shortest way
-//! for a single request. Otherwise it leaves that to the task of [`catch_up`](super::catch_up), and writes the next group at
+//! for a single request. Otherwise it leaves that to the task of [`backlog`](super::backlog), and writes the next group at
 //! once, so that the disk does not wait. Without `forceSync` there is nothing to wait for, and the thread that handled a
 //! request writes its transaction.
 //!
@@ -14,46 +14,47 @@ use std::thread::JoinHandle;
 
 use zk_proto::Zxid;
 
-use super::due::Due;
-use super::halt::Failure;
 use super::journal::Journal;
-use super::open::{Opened, compression};
+use super::open::{OpenedDataDir, compression};
 use super::shared::Shared;
-use super::snapshots::Snapshots;
+use super::shutdown::Failure;
+use super::snapshot_policy::SnapshotPolicy;
+use super::snapshotter::Snapshotter;
 use crate::config::ServerConfig;
 use crate::pipeline::{Append, Database};
 use crate::storage::{DataDir, StorageError, TxnLog};
 
 /// The directory of a running server. Dropped last, since it holds the lock.
 #[derive(Debug)]
-pub(crate) struct Store {
-    snapshots: Arc<Snapshots>,
-    queue: Option<Arc<Queue>>,
+pub(crate) struct StandaloneStore {
+    snapshots: Arc<Snapshotter>,
+    queue: Option<Arc<LogQueue>>,
     thread: Option<JoinHandle<()>>,
     dir: DataDir,
 }
 
-impl Opened {
+impl OpenedDataDir {
     /// Splits into the parts that belong under the engine's lock and those that belong to the server.
     pub(crate) fn into_parts(
         self,
         config: &ServerConfig,
-    ) -> (Database, Box<dyn Journal>, Store, Option<TxnLog>) {
+    ) -> (Database, Box<dyn Journal>, StandaloneStore, Option<TxnLog>) {
         let dir = self.dir.snap_dir().to_owned();
-        let snapshots = Snapshots::new(self.disk, dir, compression(config), self.snapshot_bytes);
+        let snapshots = Snapshotter::new(self.disk, dir, compression(config), self.snapshot_bytes);
         let snapshots = Arc::new(snapshots);
-        let due = Due::new(config, self.since_snapshot, Arc::clone(&snapshots));
-        let store = |queue| Store {
+        let snapshot_policy =
+            SnapshotPolicy::new(config, self.since_snapshot, Arc::clone(&snapshots));
+        let store = |queue| StandaloneStore {
             snapshots,
             queue,
             thread: None,
             dir: self.dir,
         };
         if config.force_sync {
-            let queue = Arc::new(Queue {
-                waiting: Mutex::default(),
-                due: Mutex::new(Some(due)),
-                news: Condvar::new(),
+            let queue = Arc::new(LogQueue {
+                state: Mutex::default(),
+                snapshot_policy: Mutex::new(Some(snapshot_policy)),
+                not_empty: Condvar::new(),
             });
             (
                 self.database,
@@ -66,7 +67,7 @@ impl Opened {
                 self.database,
                 Box::new(InlineJournal {
                     log: Some(self.log),
-                    due,
+                    snapshot_policy,
                 }),
                 store(None),
                 None,
@@ -75,21 +76,21 @@ impl Opened {
     }
 }
 
-impl Store {
+impl StandaloneStore {
     /// Starts what works beside the connections.
     pub(crate) fn start(
         &mut self,
         shared: &Arc<Shared>,
         log: Option<TxnLog>,
     ) -> std::io::Result<()> {
-        self.snapshots.start(shared);
+        self.snapshots.attach(shared);
         if let (Some(queue), Some(log)) = (self.queue.clone(), log) {
-            let due = lock(&queue.due).take();
+            let snapshot_policy = lock(&queue.snapshot_policy).take();
             let shared = Arc::clone(shared);
             let run = move || {
-                let _guard = shared.halt.guard("log thread");
-                if let Some(due) = due {
-                    run_log(&shared, &queue, log, due);
+                let _guard = shared.shutdown.panic_guard("log thread");
+                if let Some(snapshot_policy) = snapshot_policy {
+                    run_log_thread(&shared, &queue, log, snapshot_policy);
                 }
             };
             self.thread = Some(
@@ -104,15 +105,15 @@ impl Store {
     /// Ends the threads: what was submitted is forced and answered, unless the server crashes.
     pub(crate) fn stop(&mut self, shared: &Shared) {
         if let Some(queue) = &self.queue {
-            lock(&queue.waiting).closing = true;
-            queue.news.notify_one();
+            lock(&queue.state).is_closing = true;
+            queue.not_empty.notify_one();
         } else if let Ok(mut locked) = shared.lock() {
             locked.close_journal(shared.faults.is_crashed());
         }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-        self.snapshots.stop();
+        self.snapshots.join();
     }
 
     /// What `autopurge` does at each interval.
@@ -124,37 +125,37 @@ impl Store {
 
 /// The transactions that the log thread has to write. The engine limits how many there can be.
 #[derive(Debug)]
-struct Queue {
-    waiting: Mutex<Waiting>,
+struct LogQueue {
+    state: Mutex<LogQueueState>,
     /// Until the thread has it.
-    due: Mutex<Option<Due>>,
-    news: Condvar,
+    snapshot_policy: Mutex<Option<SnapshotPolicy>>,
+    not_empty: Condvar,
 }
 
-impl Queue {
-    fn has_more(&self) -> bool {
-        !lock(&self.waiting).appends.is_empty()
+impl LogQueue {
+    fn has_pending(&self) -> bool {
+        !lock(&self.state).appends.is_empty()
     }
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct LogQueueState {
     appends: Vec<Append>,
-    closing: bool,
+    is_closing: bool,
 }
 
-/// See [`Queue`].
+/// See [`LogQueue`].
 #[derive(Debug)]
-struct ThreadJournal(Arc<Queue>);
+struct ThreadJournal(Arc<LogQueue>);
 
 impl Journal for ThreadJournal {
-    fn submit(&mut self, group: &mut Vec<Append>) -> Result<Option<Zxid>, Failure> {
-        let mut waiting = lock(&self.0.waiting);
-        let idle = waiting.appends.is_empty();
-        waiting.appends.append(group);
-        drop(waiting);
-        if idle {
-            self.0.news.notify_one();
+    fn submit(&mut self, batch: &mut Vec<Append>) -> Result<Option<Zxid>, Failure> {
+        let mut state = lock(&self.0.state);
+        let was_empty = state.appends.is_empty();
+        state.appends.append(batch);
+        drop(state);
+        if was_empty {
+            self.0.not_empty.notify_one();
         }
         Ok(None)
     }
@@ -166,20 +167,20 @@ impl Journal for ThreadJournal {
 #[derive(Debug)]
 struct InlineJournal {
     log: Option<TxnLog>,
-    due: Due,
+    snapshot_policy: SnapshotPolicy,
 }
 
 impl Journal for InlineJournal {
-    fn submit(&mut self, group: &mut Vec<Append>) -> Result<Option<Zxid>, Failure> {
+    fn submit(&mut self, batch: &mut Vec<Append>) -> Result<Option<Zxid>, Failure> {
         let Some(log) = &mut self.log else {
             return Ok(None);
         };
-        let last = write_group(log, group).and_then(|last| {
-            self.due.count(log, group.len())?;
+        let last = write_batch(log, batch).and_then(|last| {
+            self.snapshot_policy.on_appended(log, batch.len())?;
             Ok(last)
         });
-        group.clear();
-        last.map_err(|error| Failure::Disk(describe(&error)))
+        batch.clear();
+        last.map_err(|error| Failure::Disk(error_chain(&error)))
     }
 
     fn close(&mut self, crash: bool) {
@@ -193,53 +194,62 @@ impl Journal for InlineJournal {
 }
 
 /// From so many transactions on, another thread answers them while the next ones are written. To wake it takes longer than to answer a few.
-const LEFT_TO_OTHERS: usize = 16;
+const MIN_HANDOFF_BATCH_TXNS: usize = 16;
 
 /// Appends and forces a group; says up to where the log is safe.
-fn write_group(log: &mut TxnLog, group: &[Append]) -> Result<Option<Zxid>, StorageError> {
+fn write_batch(log: &mut TxnLog, batch: &[Append]) -> Result<Option<Zxid>, StorageError> {
     log.append(
-        group
+        batch
             .iter()
             .map(|append| (append.zxid, &append.payload[..])),
     )?;
-    log.force()?;
-    Ok(group.last().map(|append| append.zxid))
+    log.fsync()?;
+    Ok(batch.last().map(|append| append.zxid))
 }
 
-fn run_log(shared: &Shared, queue: &Queue, mut log: TxnLog, mut due: Due) {
+fn run_log_thread(
+    shared: &Shared,
+    queue: &LogQueue,
+    mut log: TxnLog,
+    mut snapshot_policy: SnapshotPolicy,
+) {
     log.record_fsyncs(Arc::clone(&shared.metrics.fsync));
-    let mut group = Vec::new();
+    let mut batch = Vec::new();
     loop {
-        let mut waiting = lock(&queue.waiting);
-        while waiting.appends.is_empty() && !waiting.closing {
-            waiting = queue
-                .news
-                .wait(waiting)
+        let mut state = lock(&queue.state);
+        while state.appends.is_empty() && !state.is_closing {
+            state = queue
+                .not_empty
+                .wait(state)
                 .unwrap_or_else(PoisonError::into_inner);
         }
-        mem::swap(&mut group, &mut waiting.appends);
-        drop(waiting);
-        shared.faults.park_while_frozen(&shared.halt);
+        mem::swap(&mut batch, &mut state.appends);
+        drop(state);
+        shared.faults.park_while_paused(&shared.shutdown);
         if shared.faults.is_crashed() {
             return;
         }
-        if group.is_empty() {
+        if batch.is_empty() {
             break;
         }
-        let written = write_group(&mut log, &group);
-        let counted = written.and_then(|last| due.count(&mut log, group.len()).map(|()| last));
+        let written = write_batch(&mut log, &batch);
+        let result = written.and_then(|last| {
+            snapshot_policy
+                .on_appended(&mut log, batch.len())
+                .map(|()| last)
+        });
         // It may have been frozen while it wrote.
-        shared.faults.park_while_frozen(&shared.halt);
+        shared.faults.park_while_paused(&shared.shutdown);
         if shared.faults.is_crashed() {
             return;
         }
-        let is_long = group.len() >= LEFT_TO_OTHERS;
-        group.clear();
-        match counted {
-            Ok(Some(last)) if is_long && queue.has_more() => shared.leave_stored(last),
+        let is_large = batch.len() >= MIN_HANDOFF_BATCH_TXNS;
+        batch.clear();
+        match result {
+            Ok(Some(last)) if is_large && queue.has_pending() => shared.defer_durable_zxid(last),
             Ok(Some(last)) => {
                 if shared
-                    .with_engine(|engine, now| engine.committed(last, now))
+                    .with_engine(|engine, now| engine.on_persisted(last, now))
                     .is_err()
                 {
                     return;
@@ -247,7 +257,7 @@ fn run_log(shared: &Shared, queue: &Queue, mut log: TxnLog, mut due: Due) {
             }
             Ok(None) => {}
             Err(error) => {
-                shared.halt.fail(Failure::Disk(describe(&error)));
+                shared.shutdown.fail(Failure::Disk(error_chain(&error)));
                 return;
             }
         }
@@ -258,7 +268,7 @@ fn run_log(shared: &Shared, queue: &Queue, mut log: TxnLog, mut due: Due) {
 }
 
 /// An error and its causes in one line.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -8,20 +8,20 @@
 //! (transactions that are on the disk) and the ticker (time). No lock is held across an `await`. A system call is made under
 //! the lock only with `forceSync=no`. `docs/threading.md` gives the reasons.
 
-pub(crate) mod alarm;
-pub(crate) mod catch_up;
+pub(crate) mod backlog;
 pub(crate) mod clock;
+pub(crate) mod conn_handle;
+pub(crate) mod disconnect_reason;
 pub(crate) mod disk;
-pub(crate) mod due;
-pub(crate) mod end_reason;
-pub(crate) mod halt;
 pub(crate) mod journal;
-pub(crate) mod link;
-pub(crate) mod notices;
+pub(crate) mod log_rate_limiter;
 pub(crate) mod open;
+pub(crate) mod paused_time;
+pub(crate) mod poll_waker;
 pub(crate) mod purge;
 pub(crate) mod rows;
-pub(crate) mod settle;
 pub(crate) mod shared;
-pub(crate) mod snapshots;
+pub(crate) mod shutdown;
+pub(crate) mod snapshot_policy;
+pub(crate) mod snapshotter;
 pub(crate) mod ticker;

@@ -10,8 +10,8 @@ use zk_proto::jute::{Encode, put_count};
 use zk_proto::txn::SessionEntry;
 use zk_proto::{SessionId, Zxid};
 
-use super::due::Length;
-use super::snapshots::PIECE;
+use super::snapshot_policy::LogSize;
+use super::snapshotter::CHUNK_LIMIT;
 use crate::Secret;
 use crate::config::{ServerConfig, SnapshotCompression};
 use crate::pipeline::Database;
@@ -21,19 +21,19 @@ use crate::storage::{
 };
 
 /// The highest zxid that a server starts from. Above it, too few zxids would be left.
-const LAST_START: Zxid = Zxid(i64::MAX - (1 << 56));
+const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
 /// A directory that was opened and read.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct OpenedDataDir {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: DataDir,
     pub(super) log: TxnLog,
     pub(crate) database: Database,
     pub(crate) secret: Secret,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// How much of the log was read because the newest snapshot does not include it.
-    pub(super) since_snapshot: Length,
+    pub(super) since_snapshot: LogSize,
     /// The unpacked length of that snapshot.
     pub(super) snapshot_bytes: u64,
 }
@@ -43,8 +43,8 @@ pub(crate) fn open(
     config: &ServerConfig,
     data_dir: &Path,
     disk: Arc<dyn Disk>,
-) -> Result<Opened, StorageError> {
-    let begun = Instant::now();
+) -> Result<OpenedDataDir, StorageError> {
+    let start = Instant::now();
     let dir = DataDir::open(&*disk, data_dir, config.data_log_dir.as_deref())?;
     let secret = open_session_secret(&*disk, dir.snap_dir())?;
     let mut database = Database::empty(config.extended_types);
@@ -65,7 +65,7 @@ pub(crate) fn open(
             "the tree is not the one that the server had which wrote this transaction; compare with a backup"
         );
     }
-    let is_told = !database.settle();
+    let matches_disk = !database.finish_standalone_recovery();
     let last_zxid = database.tree.last_zxid();
     if last_zxid > recovered.last_zxid {
         tracing::warn!(
@@ -74,46 +74,46 @@ pub(crate) fn open(
             "the newest snapshot knows later transactions than the log, some of which are lost; history goes on after them"
         );
     }
-    if last_zxid > LAST_START {
-        return Err(StorageError::Exhausted {
+    if last_zxid > MAX_STARTUP_ZXID {
+        return Err(StorageError::ZxidExhausted {
             dir: dir.snap_dir().to_owned(),
             last: last_zxid,
         });
     }
     // What snapshot and log do not lead to is saved before anything is logged after it: the next start would miss it, or find
     // a gap. That Java refuses a log without a snapshot is the other reason.
-    let mut since_snapshot = Length {
+    let mut since_snapshot = LogSize {
         transactions: recovered.replayed,
         bytes: recovered.replayed_bytes,
     };
     let mut snapshot_bytes = recovered.snapshot_bytes;
-    if recovered.snapshot.is_none() || !is_told {
-        since_snapshot = Length::default();
+    if recovered.snapshot.is_none() || !matches_disk {
+        since_snapshot = LogSize::default();
         let writer = SnapshotWriter::create(
             Arc::clone(&disk),
             dir.snap_dir(),
             last_zxid,
             compression(config),
         )?;
-        snapshot_bytes = save(writer, &database)?;
+        snapshot_bytes = write_snapshot(writer, &database)?;
     }
     let options = log_options(config);
     let log = TxnLog::open(Arc::clone(&disk), dir.log_dir().to_owned(), options)?;
-    let took = begun.elapsed();
+    let elapsed = start.elapsed();
     tracing::info!(
         %last_zxid,
         replayed = recovered.replayed,
         nodes = database.tree.node_count(),
-        took_ms = took.as_millis() as u64,
+        took_ms = elapsed.as_millis() as u64,
         "the data directory is read"
     );
-    Ok(Opened {
+    Ok(OpenedDataDir {
         disk,
         dir,
         log,
         database,
         secret,
-        took,
+        elapsed,
         since_snapshot,
         snapshot_bytes,
     })
@@ -136,7 +136,10 @@ pub(crate) fn compression(config: &ServerConfig) -> Compression {
 }
 
 /// Writes what a server starts from as a snapshot. Returns its unpacked length.
-pub(crate) fn save(mut writer: SnapshotWriter, database: &Database) -> Result<u64, StorageError> {
+pub(crate) fn write_snapshot(
+    mut writer: SnapshotWriter,
+    database: &Database,
+) -> Result<u64, StorageError> {
     let tree = &database.tree;
     let mut out = BytesMut::new();
     let sessions: Vec<_> = database
@@ -145,12 +148,12 @@ pub(crate) fn save(mut writer: SnapshotWriter, database: &Database) -> Result<u6
         .map(|(id, ms)| (*id, *ms))
         .collect();
     put_sessions(&sessions, &mut out);
-    let mut cursor = tree.begin_snapshot();
+    let mut cursor = tree.start_snapshot();
     let mut acls = BytesMut::new();
-    while !tree.snapshot_acls(&mut cursor, PIECE, &mut acls) {}
+    while !tree.snapshot_acls(&mut cursor, CHUNK_LIMIT, &mut acls) {}
     put_count(&mut out, cursor.acl_count());
     out.unsplit(acls);
-    while !tree.snapshot_nodes(&mut cursor, PIECE, &mut out) {
+    while !tree.snapshot_nodes(&mut cursor, CHUNK_LIMIT, &mut out) {
         writer.write(&out)?;
         out.clear();
     }

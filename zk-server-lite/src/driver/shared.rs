@@ -1,6 +1,6 @@
 //! What all threads of a server share, and the lock that protects the engine.
 //!
-//! [`Locked`] is everything behind that lock: the engine, the connections with the counts that limit them, and the way to the
+//! [`LockedState`] is everything behind that lock: the engine, the connections with the counts that limit them, and the way to the
 //! log.
 
 use std::collections::{HashMap, VecDeque};
@@ -12,70 +12,70 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 use zk_proto::Zxid;
 
-use super::alarm::{Alarm, PollerIndex};
 use super::clock::{Clock, wall_ms};
-use super::end_reason::EndReason;
-use super::halt::{Failure, Halt, Halted};
+use super::conn_handle::{ConnHandle, FlushOutcome, Transport};
+use super::disconnect_reason::DisconnectReason;
 use super::journal::Journal;
-use super::link::{Flushed, Link, Transport};
-use super::notices::Notices;
+use super::log_rate_limiter::LogRateLimiter;
+use super::poll_waker::{PollWaker, PollerIndex};
+use super::shutdown::{Failure, Shutdown, ShuttingDown};
 use crate::config::ServerConfig;
-use crate::ensemble::Peers;
-use crate::faults::Faults;
-use crate::pipeline::{Append, Budget, CloseReason, ConnId, Engine, Order};
+use crate::ensemble::QuorumIo;
+use crate::faults::FaultInjector;
+use crate::pipeline::{Append, Budget, CloseReason, Command, ConnId, Engine};
 use crate::time::Time;
 
 /// How many output buffers are kept to be used again, and how large they may be.
-const POOLED: usize = 8;
-const POOLED_BYTES: usize = 1 << 20;
+const MAX_POOLED_BUFFERS: usize = 8;
+const MAX_POOLED_BUFFER_BYTES: usize = 1 << 20;
 
 /// How many connections the poller is told about before the lock is released in between.
-const NUDGES: usize = 500;
+const WAKEUPS_PER_BATCH: usize = 500;
 
 /// See the [module page](self).
 #[derive(Debug)]
-pub(crate) struct Locked {
+pub(crate) struct LockedState {
     pub(crate) engine: Engine,
-    links: HashMap<ConnId, Arc<Link>>,
+    conns: HashMap<ConnId, Arc<ConnHandle>>,
     /// How many connections come from a loopback address.
-    local: usize,
-    per_address: HashMap<IpAddr, usize>,
-    next_conn: u64,
+    loopback_conns: usize,
+    conns_per_ip: HashMap<IpAddr, usize>,
+    next_conn_id: u64,
     journal: Box<dyn Journal>,
     appends: Vec<Append>,
-    orders: Vec<Order>,
+    commands: Vec<Command>,
     dirty: Vec<ConnId>,
 }
 
-impl Locked {
+impl LockedState {
     pub(crate) fn new(engine: Engine, journal: Box<dyn Journal>) -> Self {
         Self {
             engine,
-            links: HashMap::new(),
-            local: 0,
-            per_address: HashMap::new(),
-            next_conn: 1,
+            conns: HashMap::new(),
+            loopback_conns: 0,
+            conns_per_ip: HashMap::new(),
+            next_conn_id: 1,
             journal,
             appends: Vec::new(),
-            orders: Vec::new(),
+            commands: Vec::new(),
             dirty: Vec::new(),
         }
     }
 
-    pub(crate) fn link(&self, conn: ConnId) -> Option<&Arc<Link>> {
-        self.links.get(&conn)
+    pub(crate) fn conn(&self, conn_id: ConnId) -> Option<&Arc<ConnHandle>> {
+        self.conns.get(&conn_id)
     }
 
-    pub(crate) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
-        self.links.values()
+    pub(crate) fn conns(&self) -> impl Iterator<Item = &Arc<ConnHandle>> {
+        self.conns.values()
     }
 
     pub(crate) fn connection_count(&self) -> usize {
-        self.links.len()
+        self.conns.len()
     }
 
     pub(crate) fn local_connection_count(&self) -> usize {
-        self.local
+        self.loopback_conns
     }
 
     pub(crate) fn close_journal(&mut self, crash: bool) {
@@ -91,26 +91,26 @@ impl Locked {
 /// What all tasks and threads of one server share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    locked: Mutex<Locked>,
+    locked: Mutex<LockedState>,
     /// Held by the thread that waits for `locked`. So a thread that has just released `locked` cannot take it again before
     /// the waiting one.
-    entrance: Mutex<()>,
+    turnstile: Mutex<()>,
     /// Wakes the task that continues work which a thread left to others when it released the lock.
-    pub(crate) behind: Notify,
+    pub(crate) backlog_ready: Notify,
     /// The last transaction that is stored and that was left to that task. 0: none, or the engine knows of it.
-    stored: AtomicI64,
-    pool: Mutex<Vec<BytesMut>>,
-    scratches: Mutex<Vec<Scratch>>,
-    pub(crate) alarm: Arc<Alarm>,
+    deferred_durable_zxid: AtomicI64,
+    buffer_pool: Mutex<Vec<BytesMut>>,
+    scratch_pool: Mutex<Vec<Scratch>>,
+    pub(crate) poll_waker: Arc<PollWaker>,
     pub(crate) clock: Clock,
     pub(crate) config: ServerConfig,
-    pub(crate) halt: Halt,
-    pub(crate) faults: Faults,
-    pub(crate) notices: Notices,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) faults: FaultInjector,
+    pub(crate) log_limiter: LogRateLimiter,
     pub(crate) metrics: crate::four_letter::metrics::Metrics,
-    pub(crate) questions: crate::four_letter::Questions,
+    pub(crate) four_letter_queue: crate::four_letter::SlowCommandQueue,
     /// The other members of its ensemble; `None` for a server that stands alone.
-    pub(crate) peers: Option<Peers>,
+    pub(crate) quorum: Option<QuorumIo>,
 }
 
 /// Memory for handling one group of requests. It is lent to the thread that does it, and used again.
@@ -118,27 +118,32 @@ pub(crate) struct Shared {
 pub(crate) struct Scratch {
     pub(crate) bytes: BytesMut,
     pub(crate) frames: VecDeque<Bytes>,
-    touched: Vec<Arc<Link>>,
+    to_flush: Vec<Arc<ConnHandle>>,
 }
 
 impl Shared {
-    pub(crate) fn new(locked: Locked, alarm: Alarm, clock: Clock, config: ServerConfig) -> Self {
+    pub(crate) fn new(
+        locked: LockedState,
+        poll_waker: PollWaker,
+        clock: Clock,
+        config: ServerConfig,
+    ) -> Self {
         Self {
             locked: Mutex::new(locked),
-            entrance: Mutex::default(),
-            behind: Notify::new(),
-            stored: AtomicI64::new(0),
-            alarm: Arc::new(alarm),
-            pool: Mutex::default(),
-            scratches: Mutex::default(),
+            turnstile: Mutex::default(),
+            backlog_ready: Notify::new(),
+            deferred_durable_zxid: AtomicI64::new(0),
+            poll_waker: Arc::new(poll_waker),
+            buffer_pool: Mutex::default(),
+            scratch_pool: Mutex::default(),
             clock,
             config,
-            halt: Halt::default(),
-            faults: Faults::default(),
-            notices: Notices::default(),
+            shutdown: Shutdown::default(),
+            faults: FaultInjector::default(),
+            log_limiter: LogRateLimiter::default(),
             metrics: crate::four_letter::metrics::Metrics::default(),
-            questions: crate::four_letter::Questions::default(),
-            peers: None,
+            four_letter_queue: crate::four_letter::SlowCommandQueue::default(),
+            quorum: None,
         }
     }
 
@@ -147,117 +152,120 @@ impl Shared {
     ///
     /// # Errors
     /// When another thread panicked while it had the lock. The engine's state can be inconsistent then, and the server ends.
-    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Locked>, Halted> {
-        let entrance = lock(&self.entrance);
+    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, LockedState>, ShuttingDown> {
+        let turnstile = lock(&self.turnstile);
         let locked = self.locked.lock().map_err(|_| {
-            self.halt.fail(Failure::Panic("engine"));
-            Halted
+            self.shutdown.fail(Failure::Panic("engine"));
+            ShuttingDown
         });
-        drop(entrance);
+        drop(turnstile);
         locked
     }
 
     /// Finishes the engine's remaining work when the server stops. No other thread needs the lock then.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn finish_pending(&self) {
         if !self.faults.is_crashed() {
-            let stored = self.take_stored();
+            let durable_zxid = self.take_durable_zxid();
             // A server that halted leaves it to its log.
             let _ = self.with_engine(|engine, now| {
-                if let Some(last) = stored {
-                    engine.committed(last, now);
+                if let Some(last) = durable_zxid {
+                    engine.on_persisted(last, now);
                 }
-                engine.finish(now);
+                engine.drain_committed(now);
             });
         }
     }
 
     /// Closes the remaining connections after the poller has ended. The program can keep a failed server for long, and its
     /// clients must not wait for that.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn drop_all_connections(&self) {
         // Also when somebody panicked: nothing is done with the engine.
         let mut locked = lock(&self.locked);
-        locked.links.clear();
-        locked.per_address.clear();
+        locked.conns.clear();
+        locked.conns_per_ip.clear();
         drop(locked);
         // Pipes that came too late to be taken up.
-        self.alarm.take(&mut Vec::new(), &mut Vec::new());
+        self.poll_waker
+            .take_pending(&mut Vec::new(), &mut Vec::new());
     }
 
-    pub(crate) fn into_locked(self) -> Option<Locked> {
+    pub(crate) fn into_locked(self) -> Option<LockedState> {
         self.locked.into_inner().ok()
     }
 
     pub(crate) fn take_scratch(&self) -> Scratch {
-        lock(&self.scratches).pop().unwrap_or_default()
+        lock(&self.scratch_pool).pop().unwrap_or_default()
     }
 
-    pub(crate) fn give_scratch(&self, scratch: Scratch) {
-        let mut scratches = lock(&self.scratches);
-        if scratches.len() < POOLED && scratch.bytes.capacity() <= POOLED_BYTES {
-            scratches.push(scratch);
+    pub(crate) fn recycle_scratch(&self, scratch: Scratch) {
+        let mut scratch_pool = lock(&self.scratch_pool);
+        if scratch_pool.len() < MAX_POOLED_BUFFERS
+            && scratch.bytes.capacity() <= MAX_POOLED_BUFFER_BYTES
+        {
+            scratch_pool.push(scratch);
         }
     }
 
     fn take_buffer(&self) -> BytesMut {
-        lock(&self.pool).pop().unwrap_or_default()
+        lock(&self.buffer_pool).pop().unwrap_or_default()
     }
 
-    fn give_buffer(&self, mut buffer: BytesMut) {
-        if (1..=POOLED_BYTES).contains(&buffer.capacity()) {
+    fn recycle_buffer(&self, mut buffer: BytesMut) {
+        if (1..=MAX_POOLED_BUFFER_BYTES).contains(&buffer.capacity()) {
             buffer.clear();
-            let mut pool = lock(&self.pool);
-            if pool.len() < POOLED {
-                pool.push(buffer);
+            let mut buffer_pool = lock(&self.buffer_pool);
+            if buffer_pool.len() < MAX_POOLED_BUFFERS {
+                buffer_pool.push(buffer);
             }
         }
     }
 
     /// Registers a new connection, unless there are too many already.
-    pub(crate) fn admit(
+    pub(crate) fn add_connection(
         &self,
         peer: SocketAddr,
         index: PollerIndex,
         transport: Transport,
-    ) -> Result<Result<Arc<Link>, EndReason>, Halted> {
+    ) -> Result<Result<Arc<ConnHandle>, DisconnectReason>, ShuttingDown> {
         let mut locked = self.lock()?;
-        let (total, each) = (self.config.max_cnxns, self.config.max_client_cnxns);
-        let too_many = |key, limit| Ok(Err(EndReason::TooMany { key, limit }));
-        if total > 0 && locked.links.len() >= total {
-            return too_many("maxCnxns", total);
+        let (max_total, max_per_ip) = (self.config.max_cnxns, self.config.max_client_cnxns);
+        let too_many = |key, limit| Ok(Err(DisconnectReason::TooManyConnections { key, limit }));
+        if max_total > 0 && locked.conns.len() >= max_total {
+            return too_many("maxCnxns", max_total);
         }
-        let count = locked.per_address.entry(peer.ip()).or_default();
-        if each > 0 && *count >= each {
-            return too_many("maxClientCnxns", each);
+        let count = locked.conns_per_ip.entry(peer.ip()).or_default();
+        if max_per_ip > 0 && *count >= max_per_ip {
+            return too_many("maxClientCnxns", max_per_ip);
         }
         *count += 1;
-        let id = ConnId(locked.next_conn);
-        locked.next_conn += 1;
-        let link = Arc::new(Link::new(
+        let id = ConnId(locked.next_conn_id);
+        locked.next_conn_id += 1;
+        let conn = Arc::new(ConnHandle::new(
             id,
             peer,
             index,
             transport,
-            Arc::clone(&self.alarm),
+            Arc::clone(&self.poll_waker),
         ));
-        locked.links.insert(id, Arc::clone(&link));
-        locked.local += usize::from(peer.ip().is_loopback());
+        locked.conns.insert(id, Arc::clone(&conn));
+        locked.loopback_conns += usize::from(peer.ip().is_loopback());
         locked.engine.attach(id, peer.ip(), self.clock.now());
-        Ok(Ok(link))
+        Ok(Ok(conn))
     }
 
     /// Removes a connection that has ended.
-    pub(crate) fn dismiss(&self, link: &Link) -> Result<(), Halted> {
+    pub(crate) fn remove_connection(&self, conn: &ConnHandle) -> Result<(), ShuttingDown> {
         let mut locked = self.lock()?;
-        if locked.links.remove(&link.id).is_some() {
-            locked.engine.detach(link.id);
-            self.faults.connection_gone(link.id);
-            self.note_backlog(&locked);
-            let ip = link.peer().ip();
-            locked.local -= usize::from(ip.is_loopback());
-            if let Some(count) = locked.per_address.get_mut(&ip) {
+        if locked.conns.remove(&conn.id).is_some() {
+            locked.engine.detach(conn.id);
+            self.faults.on_disconnect(conn.id);
+            self.notify_if_backlogged(&locked);
+            let ip = conn.peer().ip();
+            locked.loopback_conns -= usize::from(ip.is_loopback());
+            if let Some(count) = locked.conns_per_ip.get_mut(&ip) {
                 *count -= 1;
                 if *count == 0 {
-                    locked.per_address.remove(&ip);
+                    locked.conns_per_ip.remove(&ip);
                 }
             }
         }
@@ -266,97 +274,102 @@ impl Shared {
 
     /// Hands a connection's requests to the engine and collects the answers. Requests that the engine does not take yet, or
     /// that would delay other connections, stay in `scratch.frames`.
-    pub(crate) fn feed(&self, link: &Link, scratch: &mut Scratch) -> Result<(), Halted> {
+    pub(crate) fn process_frames(
+        &self,
+        conn: &ConnHandle,
+        scratch: &mut Scratch,
+    ) -> Result<(), ShuttingDown> {
         let (now, wall) = (self.clock.now(), wall_ms());
-        let lent = self.take_buffer();
+        let buffer = self.take_buffer();
         let mut locked = self.lock()?;
         let locked = &mut *locked;
-        if let Some(out) = locked.engine.output(link.id)
+        if let Some(out) = locked.engine.output(conn.id)
             && out.capacity() == 0
         {
-            *out = lent;
+            *out = buffer;
         }
         let budget = Budget::new(locked.engine.work());
         while !budget.is_spent(locked.engine.work())
             && let Some(frame) = scratch.frames.front()
-            && self.faults.let_in(&locked.engine, link, frame)
-            && locked.engine.handle_frame(link.id, frame, now, wall)
+            && self.faults.admit_frame(&locked.engine, conn, frame)
+            && locked.engine.handle_frame(conn.id, frame, now, wall)
         {
-            self.faults.request_seen(&locked.engine, link.id, frame);
+            self.faults.on_request(&locked.engine, conn.id, frame);
             scratch.frames.pop_front();
         }
-        self.drain(locked, now, &mut scratch.touched)?;
+        self.drain_engine(locked, now, &mut scratch.to_flush)?;
         let spare = locked
             .engine
-            .output(link.id)
+            .output(conn.id)
             .filter(|out| out.is_empty())
             .map(std::mem::take);
-        link.allow_reading(locked.engine.may_read(link.id));
+        conn.set_read_enabled(locked.engine.can_read(conn.id));
         let _ = locked;
         if let Some(spare) = spare {
-            self.give_buffer(spare);
+            self.recycle_buffer(spare);
         }
         Ok(())
     }
 
     /// Sends the collected answers. To be called after the lock was released.
-    pub(crate) fn deliver(&self, scratch: &mut Scratch) {
-        for link in scratch.touched.drain(..) {
-            self.flush(&link);
+    pub(crate) fn flush_all(&self, scratch: &mut Scratch) {
+        for conn in scratch.to_flush.drain(..) {
+            self.flush(&conn);
         }
     }
 
-    /// Runs `tell` with the engine, and then does what the engine decided.
+    /// Runs `f` with the engine, and then does what the engine decided.
     pub(crate) fn with_engine<T>(
         &self,
-        tell: impl FnOnce(&mut Engine, Time) -> T,
-    ) -> Result<T, Halted> {
+        f: impl FnOnce(&mut Engine, Time) -> T,
+    ) -> Result<T, ShuttingDown> {
         let mut scratch = self.take_scratch();
-        let told = {
+        let result = {
             let mut locked = self.lock()?;
             let now = self.clock.now();
-            let told = tell(&mut locked.engine, now);
-            self.drain(&mut locked, now, &mut scratch.touched)?;
-            told
+            let result = f(&mut locked.engine, now);
+            self.drain_engine(&mut locked, now, &mut scratch.to_flush)?;
+            result
         };
-        self.deliver(&mut scratch);
-        self.give_scratch(scratch);
-        Ok(told)
+        self.flush_all(&mut scratch);
+        self.recycle_scratch(scratch);
+        Ok(result)
     }
 
     /// All transactions up to this one are stored. The task that continues work tells the engine, because the calling thread has
     /// something else to do.
-    pub(crate) fn leave_stored(&self, last: Zxid) {
-        self.stored.fetch_max(last.0, Ordering::AcqRel);
-        self.behind.notify_one();
+    pub(crate) fn defer_durable_zxid(&self, last: Zxid) {
+        self.deferred_durable_zxid
+            .fetch_max(last.0, Ordering::AcqRel);
+        self.backlog_ready.notify_one();
     }
 
-    /// Takes what was [left](Self::leave_stored). The caller tells the engine.
-    pub(crate) fn take_stored(&self) -> Option<Zxid> {
-        let last = self.stored.swap(0, Ordering::AcqRel);
+    /// Takes what was [left](Self::defer_durable_zxid). The caller tells the engine.
+    pub(crate) fn take_durable_zxid(&self) -> Option<Zxid> {
+        let last = self.deferred_durable_zxid.swap(0, Ordering::AcqRel);
         (last != 0).then_some(Zxid(last))
     }
 
     /// Tells the engine how much output the client has not taken yet, and sends what the engine has for it.
-    pub(crate) fn pull(&self, link: &Arc<Link>) -> Result<(), Halted> {
+    pub(crate) fn pull_output(&self, conn: &Arc<ConnHandle>) -> Result<(), ShuttingDown> {
         let mut locked = self.lock()?;
         locked
             .engine
-            .unsent(link.id, link.unsent(), self.clock.now());
-        self.collect(&mut locked, link);
+            .set_unsent_bytes(conn.id, conn.unsent_bytes(), self.clock.now());
+        self.collect_output(&mut locked, conn);
         drop(locked);
-        self.flush(link);
+        self.flush(conn);
         Ok(())
     }
 
     /// Tells the engine the time, so that sessions expire. Paused time moves on in leaps, and nobody was late then: the engine hears
     /// of every deadline in between, as if it had lived through that time.
-    pub(crate) fn tick(&self) -> Result<(), Halted> {
+    pub(crate) fn tick(&self) -> Result<(), ShuttingDown> {
         let mut last = None;
-        while self.clock.stands() {
+        while self.clock.is_paused() {
             let next = self.with_engine(|engine, now| {
-                let due = |deadline: &Time| *deadline < now && Some(*deadline) > last;
-                let deadline = engine.next_deadline().filter(due)?;
+                let is_due = |deadline: &Time| *deadline < now && Some(*deadline) > last;
+                let deadline = engine.next_deadline().filter(is_due)?;
                 engine.tick(deadline, wall_ms());
                 Some(deadline)
             })?;
@@ -369,17 +382,21 @@ impl Shared {
     }
 
     /// The same for a server that may have been late. Sessions that are long over get one more tick.
-    pub(crate) fn tick_once(&self) -> Result<(), Halted> {
+    pub(crate) fn tick_once(&self) -> Result<(), ShuttingDown> {
         self.with_engine(|engine, now| engine.tick(now, wall_ms()))?;
         let mut last = None;
         loop {
             let locked = self.lock()?;
             let before = last;
-            for conn in locked.engine.unread_for_output(before).take(NUDGES) {
-                if let Some(link) = locked.links.get(&conn) {
-                    link.nudge();
+            for conn_id in locked
+                .engine
+                .paused_by_output(before)
+                .take(WAKEUPS_PER_BATCH)
+            {
+                if let Some(conn) = locked.conns.get(&conn_id) {
+                    conn.wake_poller();
                 }
-                last = Some(conn);
+                last = Some(conn_id);
             }
             if last == before {
                 return Ok(());
@@ -387,80 +404,80 @@ impl Shared {
         }
     }
 
-    fn flush(&self, link: &Link) {
-        if let Flushed::All(Some(buffer)) = link.flush() {
-            self.give_buffer(buffer);
+    fn flush(&self, conn: &ConnHandle) {
+        if let FlushOutcome::Complete(Some(buffer)) = conn.flush() {
+            self.recycle_buffer(buffer);
         }
     }
 
     /// Gives new transactions to the log, and collects the output of all connections that have some.
-    fn drain(
+    fn drain_engine(
         &self,
-        locked: &mut Locked,
+        locked: &mut LockedState,
         now: Time,
-        touched: &mut Vec<Arc<Link>>,
-    ) -> Result<(), Halted> {
+        to_flush: &mut Vec<Arc<ConnHandle>>,
+    ) -> Result<(), ShuttingDown> {
         loop {
             locked.engine.take_appends(&mut locked.appends);
             if locked.appends.is_empty() {
                 break;
             }
             match locked.journal.submit(&mut locked.appends) {
-                Ok(Some(safe)) => locked.engine.committed(safe, now),
+                Ok(Some(durable_zxid)) => locked.engine.on_persisted(durable_zxid, now),
                 Ok(None) => {}
                 Err(failure) => {
-                    self.halt.fail(failure);
-                    return Err(Halted);
+                    self.shutdown.fail(failure);
+                    return Err(ShuttingDown);
                 }
             }
         }
-        if let Some(peers) = &self.peers {
-            locked.engine.take_orders(&mut locked.orders);
-            peers.submit(&mut locked.orders, locked.engine.member_deadline());
+        if let Some(quorum) = &self.quorum {
+            locked.engine.take_commands(&mut locked.commands);
+            quorum.submit(&mut locked.commands, locked.engine.quorum_deadline());
         }
-        self.note_backlog(locked);
+        self.notify_if_backlogged(locked);
         locked.engine.take_dirty(&mut locked.dirty);
         let mut dirty = std::mem::take(&mut locked.dirty);
-        for conn in dirty.drain(..) {
-            let Some(link) = locked.links.get(&conn).cloned() else {
+        for conn_id in dirty.drain(..) {
+            let Some(conn) = locked.conns.get(&conn_id).cloned() else {
                 continue;
             };
-            self.collect(locked, &link);
-            touched.push(link);
+            self.collect_output(locked, &conn);
+            to_flush.push(conn);
         }
         locked.dirty = dirty;
         Ok(())
     }
 
     /// Wakes the task that continues the engine's work, if some is left.
-    fn note_backlog(&self, locked: &Locked) {
-        if locked.engine.is_behind() {
-            self.behind.notify_one();
+    fn notify_if_backlogged(&self, locked: &LockedState) {
+        if locked.engine.has_pending() {
+            self.backlog_ready.notify_one();
         }
     }
 
     /// Takes a connection's output from the engine, and closes the connection if the engine wants that.
-    fn collect(&self, locked: &mut Locked, link: &Arc<Link>) {
-        let close = locked.engine.wants_close(link.id);
+    fn collect_output(&self, locked: &mut LockedState, conn: &Arc<ConnHandle>) {
+        let close_reason = locked.engine.close_reason(conn.id);
         // The last output of a connection does not wait in the engine for a peer that may never take it.
-        if (close.is_some() || !link.is_blocked())
-            && let Some(out) = locked.engine.output(link.id)
+        if (close_reason.is_some() || !conn.is_blocked())
+            && let Some(out) = locked.engine.output(conn.id)
             && !out.is_empty()
         {
             let out = std::mem::take(out);
-            self.faults.send(link, out);
+            self.faults.send(conn, out);
         }
-        let Some(reason) = close else {
-            link.allow_reading(locked.engine.may_read(link.id));
+        let Some(reason) = close_reason else {
+            conn.set_read_enabled(locked.engine.can_read(conn.id));
             return;
         };
-        let first = match reason {
-            CloseReason::NotReading => link.cut(),
-            _ => link.close(),
+        let was_open = match reason {
+            CloseReason::SlowClient => conn.abort(),
+            _ => conn.close(),
         };
-        if first {
-            let session = locked.engine.session_of(link.id);
-            self.log_end(link.peer(), session, EndReason::Engine(reason));
+        if was_open {
+            let session = locked.engine.session_of(conn.id);
+            self.log_disconnect(conn.peer(), session, DisconnectReason::Engine(reason));
         }
     }
 }
@@ -482,15 +499,15 @@ mod tests {
         let clock = Clock::new();
         let config = ServerConfig::default();
         let engine = Engine::new(
-            config.engine(Some([0; 32].into()), 0),
+            config.engine_config(Some([0; 32].into()), 0),
             Database::empty(false),
             clock.now(),
         );
         let poll = mio::Poll::new().unwrap();
-        let alarm = Alarm::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
+        let poll_waker = PollWaker::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
         Shared::new(
-            Locked::new(engine, Box::new(MemoryJournal)),
-            alarm,
+            LockedState::new(engine, Box::new(MemoryJournal)),
+            poll_waker,
             clock,
             config,
         )
@@ -499,45 +516,46 @@ mod tests {
     #[test]
     fn connections_are_counted_as_local_or_remote() {
         let shared = shared();
-        let admit = |peer: &str| {
-            let (index, alarm) = (PollerIndex(0), Arc::clone(&shared.alarm));
-            let pipe = Transport::pipe(tokio::io::duplex(1).0, alarm, index);
-            let admitted = shared.admit(peer.parse().unwrap(), index, pipe);
+        let connect = |peer: &str| {
+            let (index, poll_waker) = (PollerIndex(0), Arc::clone(&shared.poll_waker));
+            let pipe = Transport::pipe(tokio::io::duplex(1).0, poll_waker, index);
+            let admitted = shared.add_connection(peer.parse().unwrap(), index, pipe);
             admitted.unwrap().unwrap()
         };
-        let assert_counts = |remote, local| {
+        let assert_counts = |remote, loopback_conns| {
             let text = crate::four_letter::metrics::mntr(&shared).unwrap();
-            let lines =
-                format!("remote_conn_count\t{remote}\nzk_non_mtls_local_conn_count\t{local}\n");
+            let lines = format!(
+                "remote_conn_count\t{remote}\nzk_non_mtls_local_conn_count\t{loopback_conns}\n"
+            );
             assert!(text.contains(&lines), "{text}");
         };
-        let links = ["192.0.2.1:1", "192.0.2.2:1", "[::1]:1"].map(admit);
+        let conns = ["192.0.2.1:1", "192.0.2.2:1", "[::1]:1"].map(connect);
         assert_counts(2, 1);
-        shared.dismiss(&links[0]).unwrap();
+        shared.remove_connection(&conns[0]).unwrap();
         assert_counts(1, 1);
     }
 
     /// A thread that gives the lock back and wants it again at once does not have it before one that waits.
     #[test]
-    fn whoever_waits_has_the_lock_next() {
+    fn waiting_thread_acquires_lock_before_releaser_reacquires() {
         let shared = shared();
-        let had_it = AtomicBool::new(false);
+        let acquired = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for _ in 0..100 {
                 let locked = shared.lock().unwrap();
-                had_it.store(false, Ordering::Relaxed);
+                acquired.store(false, Ordering::Relaxed);
                 scope.spawn(|| {
-                    let _core = shared.lock().unwrap();
-                    had_it.store(true, Ordering::Relaxed);
+                    let _locked = shared.lock().unwrap();
+                    acquired.store(true, Ordering::Relaxed);
                 });
-                let begun = Instant::now();
-                while shared.entrance.try_lock().is_ok() {
-                    assert!(begun.elapsed() < Duration::from_secs(20), "nobody waits");
+                let start = Instant::now();
+                while shared.turnstile.try_lock().is_ok() {
+                    assert!(start.elapsed() < Duration::from_secs(20), "nobody waits");
                     std::thread::yield_now();
                 }
                 drop(locked);
-                let _again = shared.lock().unwrap();
-                assert!(had_it.load(Ordering::Relaxed));
+                let _reacquired = shared.lock().unwrap();
+                assert!(acquired.load(Ordering::Relaxed));
             }
         });
     }

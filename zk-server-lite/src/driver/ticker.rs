@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::shared::Shared;
 
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let _guard = shared.halt.guard("ticker");
+    let _guard = shared.shutdown.panic_guard("ticker");
     let tick = Duration::from_millis(u64::from(shared.config.tick_ms.max(1)));
     loop {
         let now = shared.clock.now();
@@ -21,30 +21,30 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             .map_or(tick, |deadline| deadline.since(now).min(tick))
             .max(Duration::from_millis(1));
         tokio::select! {
-            () = shared.halt.token().cancelled() => return,
+            () = shared.shutdown.token().cancelled() => return,
             () = tokio::time::sleep(wait) => {}
         }
-        let late = if shared.clock.stands() {
+        let lag = if shared.clock.is_paused() {
             Duration::ZERO
         } else {
             shared.clock.now().since(now).saturating_sub(wait)
         };
-        if shared.faults.wait_thawed(&shared.halt).await
-            || late > tick / 2 + Duration::from_millis(100)
+        if shared.faults.wait_while_paused(&shared.shutdown).await
+            || lag > tick / 2 + Duration::from_millis(100)
         {
             tracing::warn!(
-                late_ms = late.as_millis() as u64,
+                late_ms = lag.as_millis() as u64,
                 "the server was stopped for a while; clients get one more tick"
             );
             tokio::select! {
-                () = shared.halt.token().cancelled() => return,
+                () = shared.shutdown.token().cancelled() => return,
                 () = tokio::time::sleep(tick) => {}
             }
         }
         if shared.tick().is_err() {
             return;
         }
-        for (kind, count) in shared.notices.end_periods(shared.clock.now()) {
+        for (kind, count) in shared.log_limiter.expire_windows(shared.clock.now()) {
             tracing::info!(kind, count, "more lines like those before were left out");
         }
     }

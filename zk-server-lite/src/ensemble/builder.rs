@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use zk_proto::quorum::ServerId;
-use zk_zab::{Ensemble, Limits};
+use zk_zab::{QuorumConfig, Timeouts};
 
-use super::hub::{Hub, HubPlace};
-use super::seat::Seat;
-use super::{Place, State, ZkEnsemble};
+use super::memory_transport::{MemberTransport, MemoryTransport};
+use super::quorum_peer::QuorumPeer;
+use super::{MemberSlot, MemberState, ZkEnsemble};
 use crate::config::ServerConfig;
-use crate::net::accept::Port;
+use crate::net::accept::BoundPort;
 use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::memory::MemoryDisk;
 use crate::storage::{Disk, RealDisk, random_session_secret};
 
 /// Where a member has its files on a disk in memory.
-const DIR: &str = "/zookeeper";
+const MEMORY_DATA_DIR: &str = "/zookeeper";
 
 /// Options of a [`ZkEnsemble`], from [`ZkEnsemble::builder`].
 ///
@@ -88,13 +88,13 @@ impl ZkEnsembleBuilder {
     /// # Cancellation
     /// Safe: if the future is dropped, all members stop.
     pub async fn start(self) -> Result<ZkEnsemble, StartError> {
-        let all = self.voters + self.observers;
+        let total = self.voters + self.observers;
         assert!(self.voters > 0, "an ensemble needs a member that votes");
         assert!(
-            all <= 255,
+            total <= 255,
             "the ids of sessions have one byte for the member"
         );
-        let ids: Vec<_> = (1..).map(ServerId).take(all).collect();
+        let ids: Vec<_> = (1..).map(ServerId).take(total).collect();
         let mut sets_directory = false;
         let server = self.server.configure(|config| {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
@@ -106,16 +106,16 @@ impl ZkEnsembleBuilder {
                 reason,
             ));
         }
-        let hub = Arc::new(Hub::new(ids.iter().copied()));
+        let transport = Arc::new(MemoryTransport::new(ids.iter().copied()));
         let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
         // All ports before any member: each of them shows where all are.
         let mut ports = Vec::new();
         let mut config = String::new();
-        for (place, id) in ids.iter().enumerate() {
-            let port = server.take_port()?;
-            let address = port.as_ref().map(Port::address).transpose();
+        for (index, id) in ids.iter().enumerate() {
+            let port = server.bind_port()?;
+            let address = port.as_ref().map(BoundPort::address).transpose();
             let address = address.map_err(StartError::system("learn the port of a member"))?;
-            let role = match place < self.voters {
+            let role = match index < self.voters {
                 true => "participant",
                 false => "observer",
             };
@@ -130,56 +130,59 @@ impl ZkEnsembleBuilder {
         config += "version=0";
         let config = Bytes::from(config);
         let mut ensemble = ZkEnsemble {
-            hub: Arc::clone(&hub),
+            transport: Arc::clone(&transport),
             members: Vec::new(),
         };
-        for ((place, id), port) in ids.iter().enumerate().zip(ports) {
-            let fresh = Fresh {
+        for ((index, id), port) in ids.iter().enumerate().zip(ports) {
+            let storage = MemberStorage {
                 dir: self.dir.as_ref().map(|dir| dir.join(id.0.to_string())),
             };
-            let seat = Seat {
-                network: Arc::new(HubPlace {
-                    hub: Arc::clone(&hub),
-                    place,
+            let peer = QuorumPeer {
+                transport: Arc::new(MemberTransport {
+                    transport: Arc::clone(&transport),
+                    index,
                 }),
                 id: *id,
-                ensemble: Ensemble::majority(ids[..self.voters].iter().copied()),
-                config: config.clone(),
-                limits: Limits {
-                    tick: server.tick(),
-                    init: 10,
-                    sync: 5,
+                quorum_config: QuorumConfig::majority(ids[..self.voters].iter().copied()),
+                config_text: config.clone(),
+                timeouts: Timeouts {
+                    tick_time: server.tick(),
+                    init_limit: 10,
+                    sync_limit: 5,
                 },
                 secret: Some(secret.clone()),
             };
-            let dir = fresh.dir.clone().unwrap_or_else(|| DIR.into());
+            let dir = storage
+                .dir
+                .clone()
+                .unwrap_or_else(|| MEMORY_DATA_DIR.into());
             let builder = server.clone().data_dir(dir).configure(|config| {
                 if self.dir.is_none() {
                     // There is nothing to be gained by it in memory.
                     config.pre_alloc_kb = 0;
                 }
             });
-            let server = builder.start_member(seat, fresh.disk(), port).await?;
-            ensemble.members.push(Place {
+            let server = builder.start_member(peer, storage.new_disk(), port).await?;
+            ensemble.members.push(MemberSlot {
                 address: server.addr(),
                 current: server.current(),
-                state: State::Running(server),
-                fresh,
+                state: MemberState::Running(server),
+                storage,
             });
         }
-        ensemble.wait_until_served().await;
+        ensemble.wait_until_serving().await;
         Ok(ensemble)
     }
 }
 
 /// Where a member's data is: a directory, or a disk in memory.
 #[derive(Debug)]
-pub(super) struct Fresh {
+pub(super) struct MemberStorage {
     dir: Option<PathBuf>,
 }
 
-impl Fresh {
-    fn disk(&self) -> Arc<dyn Disk> {
+impl MemberStorage {
+    fn new_disk(&self) -> Arc<dyn Disk> {
         match &self.dir {
             Some(_) => Arc::new(RealDisk),
             None => Arc::new(MemoryDisk::new()),
@@ -193,6 +196,6 @@ impl Fresh {
         {
             std::fs::remove_dir_all(dir)?;
         }
-        Ok(self.disk())
+        Ok(self.new_disk())
     }
 }

@@ -8,18 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use zk_proto::Zxid;
-use zk_zab::Link;
+use zk_zab::QuorumConnId;
 
-use super::network::Caller;
+use super::transport::AcceptId;
 use crate::pipeline::PeerEvent;
 use crate::time::Time;
 
 /// With so much that is not handled, connections are not read on.
-const FULL: usize = 4096;
+const MAX_QUEUED_EVENTS: usize = 4096;
 
 /// With so many bytes that are not written, a learner hears no more of its leader. That is more than an ensemble has in process, so only a member
 /// that no quorum waits for gets there. Its leader gives it up then, and it is synchronised when its disk has caught up.
-const MOST_UNWRITTEN: usize = 256 << 20;
+const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
 /// Something for a member.
 #[derive(Debug)]
@@ -27,32 +27,32 @@ pub(crate) enum Incoming {
     /// For its engine.
     Event(PeerEvent),
     /// A piece of the image behind a `SNAP`.
-    Image(Link, Bytes),
+    SnapshotChunk(QuorumConnId, Bytes),
     /// Another member wants a connection to its quorum port.
-    Dialled(Caller),
-    /// The learner behind this connection has been sent what was read of the log before: [`Order::ReadLog`](crate::pipeline::Order::ReadLog) can
+    ConnectRequest(AcceptId),
+    /// The learner behind this connection has been sent what was read of the log before: [`Command::ReadLog`](crate::pipeline::Command::ReadLog) can
     /// be executed.
-    ReadLog(Link, Zxid, bool),
+    ReadLog(QuorumConnId, Zxid, bool),
 }
 
 /// What has arrived at a member and is not handled yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    state: Mutex<Arrived>,
-    news: Condvar,
+    state: Mutex<InboxState>,
+    wakeup: Condvar,
     /// Told when the member has taken what was there, or its disk has caught up.
-    taken: Notify,
+    capacity_freed: Notify,
     /// Bytes of transactions that the disk has not taken.
-    unwritten: AtomicUsize,
+    unwritten_bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
-struct Arrived {
+struct InboxState {
     incoming: VecDeque<Incoming>,
     /// Until when the member's thread sleeps, if it does.
     sleeps_until: Option<Time>,
     /// The earliest deadline that was named since it slept last.
-    earliest: Option<Time>,
+    earliest_deadline: Option<Time>,
     is_closed: bool,
 }
 
@@ -61,10 +61,10 @@ impl Inbox {
         let mut state = lock(&self.state);
         state.incoming.push_back(incoming);
         // To wake somebody takes a system call, also if nobody sleeps.
-        let sleeps = state.sleeps_until.take().is_some();
+        let was_sleeping = state.sleeps_until.take().is_some();
         drop(state);
-        if sleeps {
-            self.news.notify_one();
+        if was_sleeping {
+            self.wakeup.notify_one();
         }
     }
 
@@ -72,26 +72,26 @@ impl Inbox {
     ///
     /// # Cancellation
     /// Safe.
-    pub(super) async fn has_room(&self) {
+    pub(super) async fn wait_for_capacity(&self) {
         loop {
-            let taken = self.taken.notified();
-            if lock(&self.state).incoming.len() < FULL {
+            let capacity_freed = self.capacity_freed.notified();
+            if lock(&self.state).incoming.len() < MAX_QUEUED_EVENTS {
                 return;
             }
-            taken.await;
+            capacity_freed.await;
         }
     }
 
     /// So many bytes more are to be written.
-    pub(super) fn will_write(&self, bytes: usize) {
-        self.unwritten.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn on_write_queued(&self, bytes: usize) {
+        self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// So many of them are.
-    pub(super) fn has_written(&self, bytes: usize) {
-        let before = self.unwritten.fetch_sub(bytes, Ordering::Relaxed);
-        if before >= MOST_UNWRITTEN {
-            self.taken.notify_waiters();
+    pub(super) fn on_write_persisted(&self, bytes: usize) {
+        let before = self.unwritten_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if before >= MAX_UNWRITTEN_BYTES {
+            self.capacity_freed.notify_waiters();
         }
     }
 
@@ -99,13 +99,13 @@ impl Inbox {
     ///
     /// # Cancellation
     /// Safe.
-    pub(super) async fn has_room_on_disk(&self) {
+    pub(super) async fn wait_for_disk_capacity(&self) {
         loop {
-            let taken = self.taken.notified();
-            if self.unwritten.load(Ordering::Relaxed) < MOST_UNWRITTEN {
+            let capacity_freed = self.capacity_freed.notified();
+            if self.unwritten_bytes.load(Ordering::Relaxed) < MAX_UNWRITTEN_BYTES {
                 return;
             }
-            taken.await;
+            capacity_freed.await;
         }
     }
 
@@ -113,29 +113,40 @@ impl Inbox {
     pub(crate) fn wake_at(&self, deadline: Time) {
         let mut state = lock(&self.state);
         // Also while the thread is awake: it may have asked for the deadline before.
-        state.earliest = Some(state.earliest.map_or(deadline, |known| known.min(deadline)));
+        state.earliest_deadline = Some(
+            state
+                .earliest_deadline
+                .map_or(deadline, |current| current.min(deadline)),
+        );
         if state.sleeps_until.is_some_and(|until| deadline < until) {
             state.sleeps_until = None;
-            self.news.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
     /// Waits for something, so long, which is until then, and takes all there is. False when the member ends.
-    pub(crate) fn take(&self, wait: Duration, until: Time, into: &mut VecDeque<Incoming>) -> bool {
+    pub(crate) fn recv_all(
+        &self,
+        timeout: Duration,
+        until: Time,
+        out: &mut VecDeque<Incoming>,
+    ) -> bool {
         let mut state = lock(&self.state);
-        let is_late = state.earliest.is_some_and(|deadline| deadline < until);
-        if state.incoming.is_empty() && !state.is_closed && !is_late {
+        let has_earlier_deadline = state
+            .earliest_deadline
+            .is_some_and(|deadline| deadline < until);
+        if state.incoming.is_empty() && !state.is_closed && !has_earlier_deadline {
             state.sleeps_until = Some(until);
-            let waited = self.news.wait_timeout(state, wait);
+            let waited = self.wakeup.wait_timeout(state, timeout);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         state.sleeps_until = None;
-        state.earliest = None;
-        into.append(&mut state.incoming);
-        let goes_on = !state.is_closed;
+        state.earliest_deadline = None;
+        out.append(&mut state.incoming);
+        let is_open = !state.is_closed;
         drop(state);
-        self.taken.notify_waiters();
-        goes_on
+        self.capacity_freed.notify_waiters();
+        is_open
     }
 
     /// Whether the member's thread has done everything, and sleeps.
@@ -145,7 +156,7 @@ impl Inbox {
 
     pub(crate) fn close(&self) {
         lock(&self.state).is_closed = true;
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 }
 

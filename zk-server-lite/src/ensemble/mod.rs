@@ -1,17 +1,17 @@
 //! Several servers that are one service: the members of an ensemble in one process, for tests.
 
 mod builder;
-mod group;
-mod hub;
+mod group_commit;
 mod inbox;
-mod network;
-mod seat;
-mod sockets;
+mod memory_transport;
+mod quorum_peer;
 mod store;
+mod tcp_transport;
+mod transport;
 
 pub use builder::ZkEnsembleBuilder;
-pub(crate) use seat::{MemberThreads, Peers, Seat};
-pub use store::{MemberDir, MemberStore};
+pub(crate) use quorum_peer::{MemberThreads, QuorumIo, QuorumPeer};
+pub use store::{MemberStore, MemberStoreOptions};
 
 use std::fmt::Display;
 use std::future::{Ready, ready};
@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use zk_zab::Role;
 
-use crate::driver::settle::hold_time;
+use crate::driver::paused_time::inhibit_auto_advance;
 use crate::server::{CurrentServer, InProcessStream, StartError, StoppedServer, ZkServer};
 use crate::storage::Disk;
-use hub::Hub;
+use memory_transport::MemoryTransport;
 
 /// An ensemble of servers in this process, which a test can break: members that are killed, paused or cut off from the others. Each
 /// member is a whole [`ZkServer`] with its own port, its own data and its own faults.
@@ -49,26 +49,26 @@ use hub::Hub;
 /// ```
 #[doc(alias = "TestingCluster")]
 pub struct ZkEnsemble {
-    hub: Arc<Hub>,
-    members: Vec<Place>,
+    transport: Arc<MemoryTransport>,
+    members: Vec<MemberSlot>,
 }
 
 /// A member, running or not.
 #[derive(Debug)]
-struct Place {
+struct MemberSlot {
     address: Option<SocketAddr>,
     current: CurrentServer,
-    state: State,
+    state: MemberState,
     /// Makes an empty disk, and removes what was on the last one.
-    fresh: builder::Fresh,
+    storage: builder::MemberStorage,
 }
 
 #[derive(Debug)]
-enum State {
+enum MemberState {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
     /// Only while it changes.
-    Changing,
+    Transitioning,
 }
 
 /// Omits the messages in transit, which hold the identities and the data of clients.
@@ -163,7 +163,7 @@ impl ZkEnsemble {
     #[must_use]
     pub fn member(&self, member: usize) -> Option<&ZkServer> {
         match &self.members.get(member)?.state {
-            State::Running(server) => Some(server),
+            MemberState::Running(server) => Some(server),
             _ => None,
         }
     }
@@ -172,7 +172,7 @@ impl ZkEnsemble {
     /// with the latest epoch counts.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        leader(&self.hub.roles())
+        find_leader(&self.transport.roles())
     }
 
     /// Waits until a member leads, and says which. It does not return while there is no majority.
@@ -183,23 +183,23 @@ impl ZkEnsemble {
     /// # Cancellation
     /// Safe: nothing is lost by dropping the future.
     pub async fn wait_for_leader(&self) -> usize {
-        hold_time(self.hub.wait_for(leader)).await
+        inhibit_auto_advance(self.transport.wait_for(find_leader)).await
     }
 
     /// Waits until all members that run serve clients. It does not return while a [`partition`](Self::partition) keeps one from the majority.
     ///
     /// # Cancellation
     /// Safe: nothing is lost by dropping the future.
-    pub async fn wait_until_served(&self) {
-        let serves = |roles: &[Role]| {
+    pub async fn wait_until_serving(&self) {
+        let all_serving = |roles: &[Role]| {
             let members = self.members.iter().zip(roles);
-            let runs = |member: &Place| matches!(member.state, State::Running(_));
-            let mut running = members.filter(|(member, _)| runs(member));
+            let is_running = |member: &MemberSlot| matches!(member.state, MemberState::Running(_));
+            let mut running = members.filter(|(member, _)| is_running(member));
             running
                 .all(|(_, role)| *role != Role::Looking)
                 .then_some(())
         };
-        hold_time(self.hub.wait_for(serves)).await;
+        inhibit_auto_advance(self.transport.wait_for(all_serving)).await;
     }
 
     /// Ends a member as the signal SIGKILL does. What it has written stays on its disk. Nothing happens if it does not run.
@@ -212,14 +212,14 @@ impl ZkEnsemble {
     #[doc(alias = "killServer")]
     pub async fn kill(&mut self, member: usize) {
         let state = &mut self.members[member].state;
-        *state = match std::mem::replace(state, State::Changing) {
-            State::Running(server) => State::Stopped(Box::new(server.crash().await)),
+        *state = match std::mem::replace(state, MemberState::Transitioning) {
+            MemberState::Running(server) => MemberState::Stopped(Box::new(server.crash().await)),
             other => other,
         };
     }
 
     /// Starts a member that was killed, with the data that it has. Nothing happens if it runs. The member serves clients a moment later, when
-    /// it has learned what it missed: [`wait_until_served`](Self::wait_until_served) waits for that.
+    /// it has learned what it missed: [`wait_until_serving`](Self::wait_until_serving) waits for that.
     ///
     /// # Errors
     /// As [`start`](Self::start); also when somebody took its port, and when the future of an earlier kill or restart was dropped.
@@ -232,10 +232,12 @@ impl ZkEnsemble {
     #[doc(alias = "restartServer")]
     pub async fn restart(&mut self, member: usize) -> Result<(), StartError> {
         let state = &mut self.members[member].state;
-        match std::mem::replace(state, State::Changing) {
-            State::Stopped(stopped) => *state = State::Running(stopped.restart().await?),
-            State::Running(server) => *state = State::Running(server),
-            State::Changing => {
+        match std::mem::replace(state, MemberState::Transitioning) {
+            MemberState::Stopped(stopped) => {
+                *state = MemberState::Running(stopped.restart().await?)
+            }
+            MemberState::Running(server) => *state = MemberState::Running(server),
+            MemberState::Transitioning => {
                 let reason =
                     "the future of an earlier kill or restart was dropped, or that restart failed";
                 return Err(StartError::system("start this member again")(
@@ -260,24 +262,24 @@ impl ZkEnsemble {
     /// As [`kill`](Self::kill).
     pub async fn wipe(&mut self, member: usize) -> io::Result<()> {
         self.kill(member).await;
-        let place = &mut self.members[member];
-        let disk: Arc<dyn Disk> = place.fresh.wipe()?;
-        if let State::Stopped(stopped) = &mut place.state {
+        let slot = &mut self.members[member];
+        let disk: Arc<dyn Disk> = slot.storage.wipe()?;
+        if let MemberState::Stopped(stopped) = &mut slot.state {
             stopped.replace_disk(disk);
         }
         Ok(())
     }
 
     /// Stops a member where it stands, as the signal SIGSTOP does, until [`resume`](Self::resume). Its connections stay open.
-    /// This is [`ZkServer::freeze`] of that member, which [`ZkServer::thaw`] and [`ZkServer::end_faults`] end too. Nothing happens if it does not
+    /// This is [`ZkServer::pause`] of that member, which [`ZkServer::resume`] and [`ZkServer::clear_faults`] end too. Nothing happens if it does not
     /// run.
     ///
     /// # Panics
     /// When there is no such member.
     pub fn pause(&self, member: usize) {
-        self.check(member);
+        self.assert_member_exists(member);
         if let Some(server) = self.member(member) {
-            server.freeze();
+            server.pause();
         }
     }
 
@@ -286,9 +288,9 @@ impl ZkEnsemble {
     /// # Panics
     /// When there is no such member.
     pub fn resume(&self, member: usize) {
-        self.check(member);
+        self.assert_member_exists(member);
         if let Some(server) = self.member(member) {
-            server.thaw();
+            server.resume();
         }
     }
 
@@ -305,17 +307,17 @@ impl ZkEnsemble {
             .iter()
             .copied()
             .flatten()
-            .for_each(|member| self.check(*member));
-        self.hub.partition(groups);
+            .for_each(|member| self.assert_member_exists(*member));
+        self.transport.partition(groups);
     }
 
     /// Ends [`partition`](Self::partition).
     pub fn heal(&self) {
-        self.hub.heal();
+        self.transport.heal();
     }
 
     /// Members are counted from 0. Whoever counts from 1 would test something else than what is meant.
-    fn check(&self, member: usize) {
+    fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(
             member < members,
@@ -325,13 +327,13 @@ impl ZkEnsemble {
     }
 }
 
-fn leader(roles: &[Role]) -> Option<usize> {
+fn find_leader(roles: &[Role]) -> Option<usize> {
     let leading = roles
         .iter()
         .enumerate()
-        .filter_map(|(at, role)| match role {
-            Role::Leading(epoch) => Some((*epoch, at)),
+        .filter_map(|(index, role)| match role {
+            Role::Leading(epoch) => Some((*epoch, index)),
             _ => None,
         });
-    leading.max().map(|(_, at)| at)
+    leading.max().map(|(_, index)| index)
 }

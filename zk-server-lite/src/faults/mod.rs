@@ -4,7 +4,7 @@
 //! show them. [`rules`] decides which requests and replies a fault concerns, and this module carries it out. Without a fault,
 //! the cost is one atomic load for each request and each answer.
 
-mod requests;
+mod filter;
 mod rules;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,21 +16,21 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zk_proto::SessionId;
 
-pub use requests::{Operation, Requests};
+pub use filter::{Operation, RequestFilter};
 
-use crate::driver::halt::Halt;
-use crate::driver::link::{HoldBack, Link};
+use crate::driver::conn_handle::{ConnHandle, HoldReason};
 use crate::driver::shared::Shared;
+use crate::driver::shutdown::Shutdown;
 use crate::pipeline::{ConnId, Engine};
-use rules::{Effect, Entry, Rules};
+use rules::{Admission, Effect, Rules};
 
 /// What happens to a connection after its reply was swallowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AfterSwallow {
+pub enum AfterDrop {
     /// The connection is closed in place of the reply, as when a server crashes after it has carried out a request.
-    Cut,
+    Close,
     /// The connection stays open, and the server sends nothing more on it, as when the network loses all packets.
-    Silence,
+    Blackhole,
 }
 
 /// A fault that a test asked for. It says whether the fault has happened; a test whose fault never happened has tested
@@ -43,7 +43,7 @@ pub enum AfterSwallow {
 /// let server = zk_server_lite::ZkServer::start().await?;
 ///
 /// let refusing = server.refuse_connections();
-/// assert!(!refusing.happened());
+/// assert!(!refusing.triggered());
 /// tokio::net::TcpStream::connect(server.connect_string()).await?; // accepted by the system, closed by the server
 /// refusing.wait().await;
 /// refusing.end();
@@ -53,15 +53,15 @@ pub enum AfterSwallow {
 /// ```
 #[derive(Debug, Clone)]
 pub struct Fault {
-    happened: Arc<watch::Sender<bool>>,
+    triggered: Arc<watch::Sender<bool>>,
     server: Weak<Shared>,
 }
 
 impl Fault {
     /// Whether the fault has had an effect, at least once.
     #[must_use]
-    pub fn happened(&self) -> bool {
-        *self.happened.borrow()
+    pub fn triggered(&self) -> bool {
+        *self.triggered.borrow()
     }
 
     /// Waits until the fault has had an effect. Use a timeout if that may never happen.
@@ -71,81 +71,81 @@ impl Fault {
     pub async fn wait(&self) {
         // The sending end is this value's.
         let _ = self
-            .happened
+            .triggered
             .subscribe()
-            .wait_for(|happened| *happened)
+            .wait_for(|triggered| *triggered)
             .await;
     }
 
     /// Ends the fault. If it has not happened yet, it never will.
-    pub fn end(&self) {
+    pub fn clear(&self) {
         if let Some(server) = self.server.upgrade() {
-            server.end_faults(|_, fault| Arc::ptr_eq(&fault.happened, &self.happened));
+            server.clear_faults(|_, fault| Arc::ptr_eq(&fault.triggered, &self.triggered));
         }
     }
 
-    fn note(&self) {
-        self.happened
-            .send_if_modified(|happened| !std::mem::replace(happened, true));
+    fn mark_triggered(&self) {
+        self.triggered
+            .send_if_modified(|triggered| !std::mem::replace(triggered, true));
     }
 }
 
 /// The hooks of one server.
 #[derive(Debug)]
-pub(crate) struct Faults {
+pub(crate) struct FaultInjector {
     /// Whether there is any rule.
     armed: AtomicBool,
     rules: Mutex<Rules<Fault>>,
     /// Whether the whole server stands still.
-    frozen: watch::Sender<bool>,
+    paused: watch::Sender<bool>,
     crashed: AtomicBool,
-    handle: OnceLock<Handle>,
+    runtime: OnceLock<Handle>,
 }
 
-impl Default for Faults {
+impl Default for FaultInjector {
     fn default() -> Self {
         Self {
             armed: AtomicBool::new(false),
             rules: Mutex::default(),
-            frozen: watch::Sender::new(false),
+            paused: watch::Sender::new(false),
             crashed: AtomicBool::new(false),
-            handle: OnceLock::new(),
+            runtime: OnceLock::new(),
         }
     }
 }
 
 impl Shared {
-    pub(crate) fn swallow_next_reply(
+    pub(crate) fn drop_next_reply(
         self: &Arc<Self>,
-        requests: Requests,
-        after: AfterSwallow,
+        filter: RequestFilter,
+        after: AfterDrop,
     ) -> Fault {
-        self.begin_fault(Effect::Swallow(requests, after))
+        self.inject_fault(Effect::DropReply(filter, after))
     }
 
-    pub(crate) fn delay_replies(self: &Arc<Self>, requests: Requests, delay: Duration) -> Fault {
-        self.begin_fault(Effect::Delay(requests, delay))
+    pub(crate) fn delay_replies(self: &Arc<Self>, filter: RequestFilter, delay: Duration) -> Fault {
+        self.inject_fault(Effect::Delay(filter, delay))
     }
 
     pub(crate) fn refuse_connections(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
-        self.begin_fault(Effect::Refuse(session))
+        self.inject_fault(Effect::Refuse(session))
     }
 
-    pub(crate) fn freeze(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
+    pub(crate) fn pause(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
         // With paused time, the client first gets everything that the server has for it.
-        self.settle();
-        let fault = self.begin_fault(Effect::Freeze(session));
+        self.quiesce();
+        let fault = self.inject_fault(Effect::Pause(session));
         match session {
             // The poller reports the fault when it has stopped. It may be asleep now.
-            None => self.alarm.ring(),
+            None => self.poll_waker.wake(),
             Some(session) => {
                 let Ok(locked) = self.lock() else {
                     return fault;
                 };
-                let conn = locked.engine.connection_of(session);
-                if let Some(link) = conn.and_then(|conn| locked.link(conn)) {
-                    link.silence();
-                    fault.note();
+                let conn_id = locked.engine.connection_of(session);
+                if let Some(conn) = conn_id.and_then(|conn_id| locked.conn(conn_id)) {
+                    conn.start_blackhole();
+                    fault.mark_triggered();
                 }
             }
         }
@@ -153,69 +153,71 @@ impl Shared {
     }
 
     /// Ends all freezes, of the server and of sessions.
-    pub(crate) fn thaw(&self) {
-        self.end_faults(|effect, _| matches!(effect, Effect::Freeze(_)));
+    pub(crate) fn resume(&self) {
+        self.clear_faults(|effect, _| matches!(effect, Effect::Pause(_)));
     }
 
     /// Ends all faults that last or have not happened.
-    pub(crate) fn end_all_faults(&self) {
-        self.end_faults(|_, _| true);
+    pub(crate) fn clear_all_faults(&self) {
+        self.clear_faults(|_, _| true);
     }
 
-    fn begin_fault(self: &Arc<Self>, effect: Effect) -> Fault {
+    fn inject_fault(self: &Arc<Self>, effect: Effect) -> Fault {
         let fault = Fault {
-            happened: Arc::default(),
+            triggered: Arc::default(),
             server: Arc::downgrade(self),
         };
-        self.faults.change(|rules| rules.add(effect, fault.clone()));
+        self.faults
+            .update_rules(|rules| rules.add(effect, fault.clone()));
         fault
     }
 
-    fn end_faults(&self, over: impl Fn(&Effect, &Fault) -> bool) {
-        let stood_still = self.faults.is_frozen();
-        self.faults.change(|rules| rules.end(over));
+    fn clear_faults(&self, should_clear: impl Fn(&Effect, &Fault) -> bool) {
+        let was_paused = self.faults.is_paused();
+        self.faults
+            .update_rules(|rules| rules.remove_if(should_clear));
         // A server that has halted has nobody left to thaw.
         let Ok(locked) = self.lock() else { return };
-        let thawed: Vec<_> = {
+        let resumed: Vec<_> = {
             let rules = lock(&self.faults.rules);
-            let frozen = |link: &Link| {
+            let is_paused = |conn: &ConnHandle| {
                 rules
-                    .frozen_for(locked.engine.session_of(link.id))
+                    .session_pause(locked.engine.session_of(conn.id))
                     .is_some()
             };
             // A new connection without a session is checked again with its first request.
-            let links = locked.links().filter(|link| !frozen(link));
-            links.cloned().collect()
+            let conns = locked.conns().filter(|conn| !is_paused(conn));
+            conns.cloned().collect()
         };
         drop(locked);
-        for link in thawed {
-            if link.is_silent() {
-                link.speak();
+        for conn in resumed {
+            if conn.is_blackholed() {
+                conn.stop_blackhole();
             }
-            link.nudge();
+            conn.wake_poller();
         }
-        if stood_still {
-            self.settle_late();
+        if was_paused {
+            self.quiesce_after_pause();
         } else {
-            self.settle();
+            self.quiesce();
         }
     }
 }
 
-impl Faults {
+impl FaultInjector {
     /// Gives the runtime on which delays are waited for.
-    pub(crate) fn attach_runtime(&self, handle: Handle) {
-        let _ = self.handle.set(handle);
+    pub(crate) fn attach_runtime(&self, runtime: Handle) {
+        let _ = self.runtime.set(runtime);
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Rules<Fault>) -> T) -> T {
+    fn update_rules<T>(&self, update_rules: impl FnOnce(&mut Rules<Fault>) -> T) -> T {
         let mut rules = lock(&self.rules);
-        let changed = change(&mut rules);
+        let result = update_rules(&mut rules);
         self.armed.store(!rules.is_empty(), Ordering::Release);
-        let frozen = rules.frozen().is_some();
-        self.frozen
-            .send_if_modified(|before| std::mem::replace(before, frozen) != frozen);
-        changed
+        let paused = rules.server_pause().is_some();
+        self.paused
+            .send_if_modified(|before| std::mem::replace(before, paused) != paused);
+        result
     }
 
     fn is_armed(&self) -> bool {
@@ -223,25 +225,25 @@ impl Faults {
     }
 
     /// Whether a connection that is being made is to be closed. Counts as done.
-    pub(crate) fn refuses(&self) -> bool {
-        let refusing = self
+    pub(crate) fn should_refuse_connection(&self) -> bool {
+        let refusal = self
             .is_armed()
-            .then(|| lock(&self.rules).refuses())
+            .then(|| lock(&self.rules).connection_refusal())
             .flatten();
-        if let Some(fault) = &refusing {
-            fault.note();
+        if let Some(fault) = &refusal {
+            fault.mark_triggered();
         }
-        refusing.is_some()
+        refusal.is_some()
     }
 
-    pub(crate) fn is_frozen(&self) -> bool {
-        *self.frozen.borrow()
+    pub(crate) fn is_paused(&self) -> bool {
+        *self.paused.borrow()
     }
 
     /// The thread of the connections has found the server frozen, so nothing more is read.
-    pub(crate) fn stands_still(&self) {
-        if let Some(fault) = lock(&self.rules).frozen() {
-            fault.note();
+    pub(crate) fn on_poller_paused(&self) {
+        if let Some(fault) = lock(&self.rules).server_pause() {
+            fault.mark_triggered();
         }
     }
 
@@ -255,95 +257,95 @@ impl Faults {
     }
 
     /// Waits while the server is frozen. True if it was.
-    pub(crate) async fn wait_thawed(&self, halt: &Halt) -> bool {
-        if !self.is_frozen() {
+    pub(crate) async fn wait_while_paused(&self, shutdown: &Shutdown) -> bool {
+        if !self.is_paused() {
             return false;
         }
-        let mut frozen = self.frozen.subscribe();
+        let mut paused = self.paused.subscribe();
         tokio::select! {
             // The sender is a field of this value, so it is not gone.
-            _ = frozen.wait_for(|frozen| !frozen) => {}
-            () = halt.token().cancelled() => {}
+            _ = paused.wait_for(|paused| !paused) => {}
+            () = shutdown.token().cancelled() => {}
         }
         true
     }
 
     /// The same for a thread that may block.
-    pub(crate) fn park_while_frozen(&self, halt: &Halt) {
-        while self.is_frozen() && !halt.token().is_cancelled() {
+    pub(crate) fn park_while_paused(&self, shutdown: &Shutdown) {
+        while self.is_paused() && !shutdown.token().is_cancelled() {
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
 
     /// Whether the engine may see a request. If not, its connection is kept silent, or closed.
-    pub(crate) fn let_in(&self, engine: &Engine, link: &Link, frame: &Bytes) -> bool {
+    pub(crate) fn admit_frame(&self, engine: &Engine, conn: &ConnHandle, frame: &Bytes) -> bool {
         if !self.is_armed() {
             return true;
         }
-        let session = Some(engine.session_of(link.id)).filter(|session| *session != SessionId(0));
-        match lock(&self.rules).entry(session, frame) {
-            Entry::Served => return true,
-            Entry::Silence(fault) => {
-                link.silence();
-                fault.note();
+        let session = Some(engine.session_of(conn.id)).filter(|session| *session != SessionId(0));
+        match lock(&self.rules).admit(session, frame) {
+            Admission::Accept => return true,
+            Admission::Blackhole(fault) => {
+                conn.start_blackhole();
+                fault.mark_triggered();
             }
-            Entry::Refused(fault) => {
-                link.cut();
-                fault.note();
+            Admission::Refuse(fault) => {
+                conn.abort();
+                fault.mark_triggered();
             }
         }
         false
     }
 
     /// The engine has taken a request.
-    pub(crate) fn request_seen(&self, engine: &Engine, conn: ConnId, frame: &Bytes) {
+    pub(crate) fn on_request(&self, engine: &Engine, conn_id: ConnId, frame: &Bytes) {
         if self.is_armed() {
-            lock(&self.rules).request(conn, engine.session_of(conn), frame);
+            lock(&self.rules).on_request(conn_id, engine.session_of(conn_id), frame);
         }
     }
 
     /// A connection is gone.
-    pub(crate) fn connection_gone(&self, conn: ConnId) {
+    pub(crate) fn on_disconnect(&self, conn_id: ConnId) {
         if self.is_armed() {
-            lock(&self.rules).gone(conn);
+            lock(&self.rules).on_disconnect(conn_id);
         }
     }
 
     /// Queues a connection's output, without replies that are swallowed, and later if it is delayed.
-    pub(crate) fn send(&self, link: &Arc<Link>, mut out: BytesMut) {
+    pub(crate) fn send(&self, conn: &Arc<ConnHandle>, mut out: BytesMut) {
         if !self.is_armed() {
-            link.push(out);
+            conn.push(out);
             return;
         }
-        let passage = self.change(|rules| rules.replies(link.id, &out));
-        if let Some((start, ..)) = &passage.swallow {
+        let action = self.update_rules(|rules| rules.on_output(conn.id, &out));
+        if let Some((start, ..)) = &action.drop {
             out.truncate(*start);
         }
-        if let Some((start, delay, fault)) = passage.delay {
-            link.push(out.split_to(start));
-            self.delay(link, delay);
-            fault.note();
+        if let Some((start, delay, fault)) = action.delay {
+            conn.push(out.split_to(start));
+            self.delay(conn, delay);
+            fault.mark_triggered();
         }
-        link.push(out);
-        if let Some((_, after, fault)) = passage.swallow {
-            link.mute();
-            if after == AfterSwallow::Cut {
-                link.close();
+        conn.push(out);
+        if let Some((_, after, fault)) = action.drop {
+            conn.mute();
+            if after == AfterDrop::Close {
+                conn.close();
             }
-            fault.note();
+            fault.mark_triggered();
         }
     }
 
     /// Holds back what is queued from now on, unless somebody does already.
-    fn delay(&self, link: &Arc<Link>, delay: Duration) {
-        if let Some(handle) = self.handle.get()
-            && !link.hold_back(HoldBack::Delay)
+    fn delay(&self, conn: &Arc<ConnHandle>, delay: Duration) {
+        if let Some(runtime) = self.runtime.get()
+            && !conn.hold_output(HoldReason::Delay)
         {
-            let link = Arc::clone(link);
-            handle.spawn(async move {
+            let conn = Arc::clone(conn);
+            runtime.spawn(async move {
                 tokio::time::sleep(delay).await;
-                link.let_go(HoldBack::Delay);
-                link.flush();
+                conn.release_output(HoldReason::Delay);
+                conn.flush();
             });
         }
     }

@@ -11,73 +11,73 @@ use zk_proto::jute::{Decode as _, Reader};
 use zk_proto::session::{ConnectRequest, QUORUM_HEARTBEAT, Request, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid};
 
-use super::AfterSwallow;
-use super::requests::Requests;
+use super::AfterDrop;
+use super::filter::RequestFilter;
 use crate::pipeline::ConnId;
 
 /// What goes wrong, and for whom.
 #[derive(Debug)]
 pub(super) enum Effect {
     /// The next reply to such a request is not sent. Once.
-    Swallow(Requests, AfterSwallow),
+    DropReply(RequestFilter, AfterDrop),
     /// Replies to such requests are sent later.
-    Delay(Requests, Duration),
+    Delay(RequestFilter, Duration),
     /// Nothing is read of this session, and nothing sent to it; of everybody, if there is none.
-    Freeze(Option<SessionId>),
+    Pause(Option<SessionId>),
     /// A connection that wants to attach this session is closed; every new one, if there is none.
     Refuse(Option<SessionId>),
 }
 
 #[derive(Debug)]
 struct Rule<F> {
-    number: u64,
+    id: u64,
     effect: Effect,
     fault: F,
 }
 
 /// A request whose reply some rule waits for.
 #[derive(Debug)]
-struct Asked {
-    conn: ConnId,
+struct TrackedRequest {
+    conn_id: ConnId,
     xid: Xid,
     /// The rules that cover it, by number.
-    rules: Vec<u64>,
+    rule_ids: Vec<u64>,
 }
 
 /// What becomes of a connection's frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Entry<F> {
+pub(super) enum Admission<F> {
     /// The engine takes it.
-    Served,
+    Accept,
     /// Nothing is read until the fault ends.
-    Silence(F),
+    Blackhole(F),
     /// The connection is closed.
-    Refused(F),
+    Refuse(F),
 }
 
 /// What happens to a piece of output.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Passage<F> {
+pub(super) struct OutputAction<F> {
     /// From this byte on the output is held back for so long.
     pub(super) delay: Option<(usize, Duration, F)>,
     /// From this byte on nothing is sent any more.
-    pub(super) swallow: Option<(usize, AfterSwallow, F)>,
+    pub(super) drop: Option<(usize, AfterDrop, F)>,
 }
 
 /// The faults that a server was asked for and that are not over.
 #[derive(Debug)]
 pub(super) struct Rules<F> {
     rules: Vec<Rule<F>>,
-    asked: Vec<Asked>,
-    next: u64,
+    tracked: Vec<TrackedRequest>,
+    next_id: u64,
 }
 
 impl<F> Default for Rules<F> {
     fn default() -> Self {
         Self {
             rules: Vec::new(),
-            asked: Vec::new(),
-            next: 0,
+            tracked: Vec::new(),
+            next_id: 0,
         }
     }
 }
@@ -85,16 +85,16 @@ impl<F> Default for Rules<F> {
 impl<F: Clone> Rules<F> {
     pub(super) fn add(&mut self, effect: Effect, fault: F) {
         self.rules.push(Rule {
-            number: self.next,
+            id: self.next_id,
             effect,
             fault,
         });
-        self.next += 1;
+        self.next_id += 1;
     }
 
-    /// Ends the faults for which `over` holds.
-    pub(super) fn end(&mut self, over: impl Fn(&Effect, &F) -> bool) {
-        self.retain(|rule| !over(&rule.effect, &rule.fault));
+    /// Ends the faults for which `should_remove` holds.
+    pub(super) fn remove_if(&mut self, should_remove: impl Fn(&Effect, &F) -> bool) {
+        self.retain(|rule| !should_remove(&rule.effect, &rule.fault));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -105,57 +105,58 @@ impl<F: Clone> Rules<F> {
         self.rules.retain(keep);
         if self.rules.is_empty() {
             // From now on nobody tells of replies and of connections that are gone.
-            self.asked.clear();
+            self.tracked.clear();
         }
     }
 
     /// The fault that has the whole server stand still.
-    pub(super) fn frozen(&self) -> Option<F> {
-        self.find(|effect| matches!(effect, Effect::Freeze(None)))
+    pub(super) fn server_pause(&self) -> Option<F> {
+        self.find(|effect| matches!(effect, Effect::Pause(None)))
     }
 
     /// The fault that has the server stand still for this session.
-    pub(super) fn frozen_for(&self, session: SessionId) -> Option<F> {
-        self.find(|effect| matches!(effect, Effect::Freeze(Some(frozen)) if *frozen == session))
+    pub(super) fn session_pause(&self, session: SessionId) -> Option<F> {
+        self.find(|effect| matches!(effect, Effect::Pause(Some(paused)) if *paused == session))
     }
 
     /// The fault that closes every new connection.
-    pub(super) fn refuses(&self) -> Option<F> {
+    pub(super) fn connection_refusal(&self) -> Option<F> {
         self.find(|effect| matches!(effect, Effect::Refuse(None)))
     }
 
-    fn find(&self, meant: impl Fn(&Effect) -> bool) -> Option<F> {
+    fn find(&self, predicate: impl Fn(&Effect) -> bool) -> Option<F> {
         let mut rules = self.rules.iter();
-        let rule = rules.find(|rule| meant(&rule.effect))?;
+        let rule = rules.find(|rule| predicate(&rule.effect))?;
         Some(rule.fault.clone())
     }
 
     /// Decides about a request that the engine has not seen yet. The first one of a connection has no session; it says which
     /// session it wants.
-    pub(super) fn entry(&self, session: Option<SessionId>, frame: &Bytes) -> Entry<F> {
+    pub(super) fn admit(&self, session: Option<SessionId>, frame: &Bytes) -> Admission<F> {
         if let Some(session) = session {
-            return match self.frozen_for(session) {
-                Some(fault) => Entry::Silence(fault),
-                None => Entry::Served,
+            return match self.session_pause(session) {
+                Some(fault) => Admission::Blackhole(fault),
+                None => Admission::Accept,
             };
         }
-        let wanted = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest"))
+        let requested = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest"))
             .map(|request| request.session_id);
         // What is no handshake is for the engine to refuse.
-        let Ok(wanted) = wanted else {
-            return Entry::Served;
+        let Ok(requested) = requested else {
+            return Admission::Accept;
         };
-        let refused = self
-            .find(|effect| matches!(effect, Effect::Refuse(Some(session)) if *session == wanted));
-        match (refused, self.frozen_for(wanted)) {
-            (Some(fault), _) => Entry::Refused(fault),
-            (None, Some(fault)) => Entry::Silence(fault),
-            (None, None) => Entry::Served,
+        let refused = self.find(
+            |effect| matches!(effect, Effect::Refuse(Some(session)) if *session == requested),
+        );
+        match (refused, self.session_pause(requested)) {
+            (Some(fault), _) => Admission::Refuse(fault),
+            (None, Some(fault)) => Admission::Blackhole(fault),
+            (None, None) => Admission::Accept,
         }
     }
 
     /// The engine has taken a request.
-    pub(super) fn request(&mut self, conn: ConnId, session: SessionId, frame: &Bytes) {
+    pub(super) fn on_request(&mut self, conn_id: ConnId, session: SessionId, frame: &Bytes) {
         let mut reader = Reader::new(frame, "Request");
         let Ok(header) = RequestHeader::decode(&mut reader) else {
             return;
@@ -164,84 +165,96 @@ impl<F: Clone> Rules<F> {
             return;
         }
         let mut request = None;
-        let covering = self.rules.iter().filter(|rule| {
-            let (Effect::Swallow(requests, _) | Effect::Delay(requests, _)) = &rule.effect else {
+        let matching = self.rules.iter().filter(|rule| {
+            let (Effect::DropReply(filter, _) | Effect::Delay(filter, _)) = &rule.effect else {
                 return false;
             };
             // Read once, and only if somebody wants to know. A malformed one names no path.
             let request = request.get_or_insert_with(|| {
                 Request::decode(header.op, &mut reader).unwrap_or(Request::Empty)
             });
-            requests.covers(session, header.op, request)
+            filter.matches(session, header.op, request)
         });
-        let rules: Vec<_> = covering.map(|rule| rule.number).collect();
-        if !rules.is_empty() {
+        let rule_ids: Vec<_> = matching.map(|rule| rule.id).collect();
+        if !rule_ids.is_empty() {
             let xid = header.xid;
-            self.asked.push(Asked { conn, xid, rules });
+            self.tracked.push(TrackedRequest {
+                conn_id,
+                xid,
+                rule_ids,
+            });
         }
     }
 
     /// Decides about replies that are about to be sent. Replies after a swallowed one are not looked at.
-    pub(super) fn replies(&mut self, conn: ConnId, out: &[u8]) -> Passage<F> {
-        let mut passage = Passage {
+    pub(super) fn on_output(&mut self, conn_id: ConnId, out: &[u8]) -> OutputAction<F> {
+        let mut action = OutputAction {
             delay: None,
-            swallow: None,
+            drop: None,
         };
-        let mut at = 0;
-        while let (Some(length), Some(xid), Some(err)) =
-            (word(out, at), word(out, at + 4), word(out, at + 16))
-        {
-            let asked = self
-                .asked
+        let mut offset = 0;
+        while let (Some(length), Some(xid), Some(err)) = (
+            read_i32(out, offset),
+            read_i32(out, offset + 4),
+            read_i32(out, offset + 16),
+        ) {
+            let tracked = self
+                .tracked
                 .iter()
-                .position(|asked| asked.conn == conn && asked.xid.0 == xid);
-            if let Some(asked) = asked.map(|place| self.asked.remove(place)) {
-                self.reply(&asked, at, err == ErrorCode::OK.0, &mut passage);
-                if passage.swallow.is_some() {
+                .position(|tracked| tracked.conn_id == conn_id && tracked.xid.0 == xid);
+            if let Some(tracked) = tracked.map(|index| self.tracked.remove(index)) {
+                self.apply_to_reply(&tracked, offset, err == ErrorCode::OK.0, &mut action);
+                if action.drop.is_some() {
                     break;
                 }
             }
-            at += 4 + usize::try_from(length).unwrap_or(0);
+            offset += 4 + usize::try_from(length).unwrap_or(0);
         }
-        passage
+        action
     }
 
-    fn reply(&mut self, asked: &Asked, at: usize, succeeded: bool, passage: &mut Passage<F>) {
-        let mut spent = None;
+    fn apply_to_reply(
+        &mut self,
+        tracked: &TrackedRequest,
+        offset: usize,
+        succeeded: bool,
+        action: &mut OutputAction<F>,
+    ) {
+        let mut fired_rule = None;
         for rule in &self.rules {
-            if !asked.rules.contains(&rule.number) {
+            if !tracked.rule_ids.contains(&rule.id) {
                 continue;
             }
             match &rule.effect {
-                Effect::Delay(requests, delay) if requests.counts(succeeded) => {
-                    passage
+                Effect::Delay(filter, delay) if filter.matches_outcome(succeeded) => {
+                    action
                         .delay
-                        .get_or_insert_with(|| (at, *delay, rule.fault.clone()));
+                        .get_or_insert_with(|| (offset, *delay, rule.fault.clone()));
                 }
-                Effect::Swallow(requests, after) if requests.counts(succeeded) => {
-                    passage.swallow = Some((at, *after, rule.fault.clone()));
-                    spent = Some(rule.number);
+                Effect::DropReply(filter, after) if filter.matches_outcome(succeeded) => {
+                    action.drop = Some((offset, *after, rule.fault.clone()));
+                    fired_rule = Some(rule.id);
                     break;
                 }
                 _ => {}
             }
         }
-        if spent.is_some() {
-            self.retain(|rule| Some(rule.number) != spent);
+        if fired_rule.is_some() {
+            self.retain(|rule| Some(rule.id) != fired_rule);
         }
     }
 
     /// A connection is gone: what it asked for is not answered.
-    pub(super) fn gone(&mut self, conn: ConnId) {
-        self.asked.retain(|asked| asked.conn != conn);
+    pub(super) fn on_disconnect(&mut self, conn_id: ConnId) {
+        self.tracked.retain(|tracked| tracked.conn_id != conn_id);
     }
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<i32> {
+fn read_i32(bytes: &[u8], offset: usize) -> Option<i32> {
     bytes
-        .get(at..)?
+        .get(offset..)?
         .first_chunk()
-        .map(|word| i32::from_be_bytes(*word))
+        .map(|chunk| i32::from_be_bytes(*chunk))
 }
 
 #[cfg(test)]

@@ -11,19 +11,23 @@ pub(super) fn conf(shared: &Shared) -> String {
     let config = &shared.config;
     let (data, log) = directories(config);
     let port = shared.metrics.port().map_or(-1, i32::from);
-    let my_id = shared.peers.as_ref().map_or(0, |peers| peers.id().0);
-    let member = config.ensemble.as_ref().map(member).unwrap_or_default();
+    let my_id = shared.quorum.as_ref().map_or(0, |peers| peers.id().0);
+    let ensemble_lines = config
+        .ensemble
+        .as_ref()
+        .map(ensemble_conf)
+        .unwrap_or_default();
     format!(
         "clientPort={port}\nsecureClientPort=-1\ndataDir={}\ndataDirSize={}\ndataLogDir={}\ndataLogSize={}\ntickTime={}\n\
-         maxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\nclientPortListenBacklog={}\nserverId={my_id}\n{member}",
+         maxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\nclientPortListenBacklog={}\nserverId={my_id}\n{ensemble_lines}",
         data.as_deref()
             .map(Path::to_string_lossy)
             .unwrap_or_default(),
-        data.as_deref().map_or(0, size),
+        data.as_deref().map_or(0, dir_size),
         log.as_deref()
             .map(Path::to_string_lossy)
             .unwrap_or_default(),
-        log.as_deref().map_or(0, size),
+        log.as_deref().map_or(0, dir_size),
         config.tick_ms,
         config.max_client_cnxns,
         config.min_timeout_ms(),
@@ -33,21 +37,21 @@ pub(super) fn conf(shared: &Shared) -> String {
 }
 
 /// What a member says besides.
-fn member(ensemble: &EnsembleConfig) -> String {
+fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
     let mut members = ensemble.members.iter();
     let own = members
         .find(|member| member.id == ensemble.my_id)
         .map(|own| {
-            let kind = u8::from(own.is_observer);
+            let peer_type = u8::from(own.is_observer);
             let (election, quorum) = (own.election_port, own.quorum_port);
-            format!("electionPort={election}\nquorumPort={quorum}\npeerType={kind}\n")
+            format!("electionPort={election}\nquorumPort={quorum}\npeerType={peer_type}\n")
         });
     format!(
         "initLimit={}\nsyncLimit={}\nelectionAlg=3\n{}membership: \n{}",
         ensemble.init_limit,
         ensemble.sync_limit,
         own.unwrap_or_default(),
-        ensemble.text()
+        ensemble.to_config_string()
     )
 }
 
@@ -55,8 +59,8 @@ pub(super) fn dirs(config: &ServerConfig) -> String {
     let (data, log) = directories(config);
     format!(
         "datadir_size: {}\nlogdir_size: {}\n",
-        data.as_deref().map_or(0, size),
-        log.as_deref().map_or(0, size)
+        data.as_deref().map_or(0, dir_size),
+        log.as_deref().map_or(0, dir_size)
     )
 }
 
@@ -71,15 +75,15 @@ fn directories(config: &ServerConfig) -> (Option<std::path::PathBuf>, Option<std
 }
 
 /// Bytes of the files in a directory; a file that goes away meanwhile counts nothing.
-fn size(dir: &Path) -> u64 {
+fn dir_size(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
     };
     entries
         .flatten()
         .filter_map(|entry| entry.metadata().ok())
-        .filter(|data| data.is_file())
-        .map(|data| data.len())
+        .filter(|metadata| metadata.is_file())
+        .map(|metadata| metadata.len())
         .sum()
 }
 
@@ -144,11 +148,12 @@ pub(super) fn java_date(wall_ms: i64) -> String {
     let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     // Days since 1 March of year 0, in eras of 400 years: the civil-from-days method.
     let shifted = days + 719_468;
-    let (era, of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * shifted_month + 2) / 5 + 1;
+    let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
     let month = if shifted_month < 10 {
         shifted_month + 2
     } else {
@@ -170,7 +175,7 @@ mod tests {
     use super::java_date;
 
     #[test]
-    fn dates_are_javas() {
+    fn java_date_matches_java_format() {
         assert_eq!(java_date(0), "Thu Jan 01 00:00:00 UTC 1970");
         assert_eq!(java_date(951_782_400_000), "Tue Feb 29 00:00:00 UTC 2000");
         assert_eq!(java_date(1_795_734_540_000), "Thu Nov 26 23:09:00 UTC 2026");

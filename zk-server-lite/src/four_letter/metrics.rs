@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::VERSION;
-use super::stats::mean;
-use crate::driver::halt::Halted;
+use super::stats::format_mean;
 use crate::driver::shared::Shared;
+use crate::driver::shutdown::ShuttingDown;
 use crate::summary::Summary;
 
-fn print_summary(name: &str, summary: &Summary, text: &mut String) {
+fn write_summary(name: &str, summary: &Summary, text: &mut String) {
     let times = summary.get();
     let _ = write!(
         text,
         "zk_avg_{name}\t{}\nzk_min_{name}\t{}\nzk_max_{name}\t{}\nzk_cnt_{name}\t{}\nzk_sum_{name}\t{}\n",
-        mean(times.mean()),
-        times.shortest(),
+        format_mean(times.mean()),
+        times.min_or_zero(),
         times.max,
         times.count,
         times.total,
@@ -29,8 +29,8 @@ fn print_summary(name: &str, summary: &Summary, text: &mut String) {
 /// What the driver counts.
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    rejected: AtomicU64,
-    sessionless: AtomicU64,
+    rejected_connections: AtomicU64,
+    handshake_timeouts: AtomicU64,
     trace_mask: AtomicI64,
     port: AtomicI64,
     pub(crate) fsync: Arc<Summary>,
@@ -42,8 +42,8 @@ pub(crate) struct Metrics {
 impl Default for Metrics {
     fn default() -> Self {
         Self {
-            rejected: AtomicU64::new(0),
-            sessionless: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
+            handshake_timeouts: AtomicU64::new(0),
             // ZooKeeper's default: warnings, session traces and client requests.
             trace_mask: AtomicI64::new(306),
             port: AtomicI64::new(-1),
@@ -58,7 +58,11 @@ impl Default for Metrics {
 impl Metrics {
     /// Resets the counters and summaries (`srst`).
     pub(crate) fn reset(&self) {
-        for counter in [&self.rejected, &self.sessionless, &self.snapshot_errors] {
+        for counter in [
+            &self.rejected_connections,
+            &self.handshake_timeouts,
+            &self.snapshot_errors,
+        ] {
             counter.store(0, Ordering::Relaxed);
         }
         for summary in [&*self.fsync, &self.snapshot, &self.recovery] {
@@ -66,15 +70,15 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn rejected(&self) {
-        self.rejected.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_rejected_connection(&self) {
+        self.rejected_connections.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn sessionless(&self) {
-        self.sessionless.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_handshake_timeout(&self) {
+        self.handshake_timeouts.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn snapshot_failed(&self) {
+    pub(crate) fn record_snapshot_error(&self) {
         self.snapshot_errors.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -95,7 +99,7 @@ impl Metrics {
     }
 }
 
-pub(crate) fn mntr(shared: &Shared) -> Result<String, Halted> {
+pub(crate) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut text = String::new();
     let (open, max) = (open_descriptors(), max_descriptors());
     let locked = shared.lock()?;
@@ -104,7 +108,7 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, Halted> {
     let metrics = &shared.metrics;
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let connections = locked.connection_count();
-    let (nodes, bytes) = super::stats::nodes(tree);
+    let (nodes, bytes) = super::stats::node_count_and_size(tree);
     let mut line = |key: &str, value: &dyn std::fmt::Display| {
         let _ = writeln!(text, "zk_{key}\t{value}");
     };
@@ -122,18 +126,18 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, Halted> {
         line("diff_count", &quorum.diff_syncs);
         line("snap_count", &quorum.snap_syncs);
     }
-    if let Some(followers) = engine.followers() {
-        line("quorum_size", &followers.votes);
-        line("learners", &followers.learners);
-        line("synced_followers", &followers.voters);
-        line("synced_observers", &followers.observers);
+    if let Some(learners) = engine.learner_stats() {
+        line("quorum_size", &learners.voting_members);
+        line("learners", &learners.learners);
+        line("synced_followers", &learners.synced_followers);
+        line("synced_observers", &learners.synced_observers);
         // Apache ZooKeeper does not count them.
-        line("followers_lag", &followers.lag);
+        line("followers_lag", &learners.max_follower_lag);
     }
     line("ephemerals_count", &tree.ephemeral_count());
     line("num_alive_connections", &connections);
-    line("avg_latency", &mean(counters.latency.mean()));
-    line("min_latency", &counters.latency.shortest());
+    line("avg_latency", &format_mean(counters.latency.mean()));
+    line("min_latency", &counters.latency.min_or_zero());
     line("max_latency", &counters.latency.max);
     line("outstanding_requests", &engine.pending_requests());
     line("znode_count", &nodes);
@@ -161,21 +165,21 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, Halted> {
     line("min_client_response_size", &size(|(_, min, _)| min));
     line("max_client_response_size", &size(|(_, _, max)| max));
     line("connection_request_count", &counters.connection_requests);
-    line("connection_rejected", &read(&metrics.rejected));
+    line("connection_rejected", &read(&metrics.rejected_connections));
     line("connection_revalidate_count", &counters.revalidations);
     line("stale_sessions_expired", &counters.expired_sessions);
     line(
         "sessionless_connections_expired",
-        &read(&metrics.sessionless),
+        &read(&metrics.handshake_timeouts),
     );
     line("digest_mismatches_count", &counters.digest_mismatches);
     line("bytes_received_count", &counters.received_bytes);
     line("response_bytes", &counters.sent_bytes);
     line("snapshot_error_count", &read(&metrics.snapshot_errors));
     drop(locked);
-    print_summary("fsynctime", &metrics.fsync, &mut text);
-    print_summary("snapshottime", &metrics.snapshot, &mut text);
-    print_summary("dbinittime", &metrics.recovery, &mut text);
+    write_summary("fsynctime", &metrics.fsync, &mut text);
+    write_summary("snapshottime", &metrics.snapshot, &mut text);
+    write_summary("dbinittime", &metrics.recovery, &mut text);
     Ok(text)
 }
 
@@ -201,11 +205,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summary_keys_follow_the_samples() {
+    fn summary_metrics_reflect_samples_and_reset() {
         let summary = Summary::default();
         let printed = || {
             let mut text = String::new();
-            print_summary("x", &summary, &mut text);
+            write_summary("x", &summary, &mut text);
             text.replace(['\t', '\n'], " ")
         };
         let empty = "zk_avg_x 0.0 zk_min_x 0 zk_max_x 0 zk_cnt_x 0 zk_sum_x 0 ";

@@ -12,10 +12,10 @@ use std::time::Instant;
 use bytes::BytesMut;
 use tokio::sync::Notify;
 
-use crate::driver::halt::Halted;
-use crate::driver::link::Link;
-use crate::driver::rows::ROWS;
+use crate::driver::conn_handle::ConnHandle;
+use crate::driver::rows::ROWS_PER_BATCH;
 use crate::driver::shared::Shared;
+use crate::driver::shutdown::ShuttingDown;
 
 /// Makes [`Word`] and its names from one list.
 macro_rules! words {
@@ -52,7 +52,7 @@ impl Word {
     }
 
     /// Whether its answer may be long, or asks the system for files.
-    fn takes_long(self) -> bool {
+    fn is_slow(self) -> bool {
         use Word::*;
         matches!(self, Stat | Cons | Crst | Dirs | Dump | Wchc | Wchp | Mntr)
     }
@@ -60,74 +60,78 @@ impl Word {
 
 /// A word whose answer takes long, and who asked.
 #[derive(Debug)]
-struct Question {
-    link: Arc<Link>,
+struct SlowCommand {
+    conn: Arc<ConnHandle>,
     word: Word,
 }
 
 /// Questions that are not answered yet: one of a connection at most.
 #[derive(Debug, Default)]
-pub(crate) struct Questions {
-    waiting: Mutex<VecDeque<Question>>,
-    news: Notify,
+pub(crate) struct SlowCommandQueue {
+    pending: Mutex<VecDeque<SlowCommand>>,
+    not_empty: Notify,
 }
 
-impl Questions {
+impl SlowCommandQueue {
     /// The lock guards a plain list that no panic leaves half changed.
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Question>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, VecDeque<SlowCommand>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Answers a word, now or, if that takes long, on another thread: whoever calls has other connections to serve.
-pub(crate) fn ask(
+pub(crate) fn dispatch(
     shared: &Shared,
-    link: &Arc<Link>,
+    conn: &Arc<ConnHandle>,
     word: Word,
     argument: Option<i64>,
-) -> Result<(), Halted> {
-    if word.takes_long() {
-        let link = Arc::clone(link);
-        shared.questions.lock().push_back(Question { link, word });
-        shared.questions.news.notify_one();
+) -> Result<(), ShuttingDown> {
+    if word.is_slow() {
+        let conn = Arc::clone(conn);
+        shared
+            .four_letter_queue
+            .lock()
+            .push_back(SlowCommand { conn, word });
+        shared.four_letter_queue.not_empty.notify_one();
         return Ok(());
     }
-    say(link, &answer(shared, word, argument)?);
+    send_and_close(conn, &execute(shared, word, argument)?);
     Ok(())
 }
 
 /// Sends an answer. The connection ends with it.
-fn say(link: &Link, answer: &str) {
-    link.push(BytesMut::from(answer.as_bytes()));
-    link.close();
-    link.flush();
+fn send_and_close(conn: &ConnHandle, response: &str) {
+    conn.push(BytesMut::from(response.as_bytes()));
+    conn.close();
+    conn.flush();
 }
 
 /// Answers the words that take long, one after the other, on a thread that may wait for files.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let _guard = shared.halt.guard("four-letter words");
+    let _guard = shared.shutdown.panic_guard("four-letter words");
     loop {
-        let next = shared.questions.lock().pop_front();
-        let Some(Question { link, word }) = next else {
+        let next = shared.four_letter_queue.lock().pop_front();
+        let Some(SlowCommand { conn, word }) = next else {
             tokio::select! {
-                () = shared.halt.token().cancelled() => return,
-                () = shared.questions.news.notified() => continue,
+                () = shared.shutdown.token().cancelled() => return,
+                () = shared.four_letter_queue.not_empty.notified() => continue,
             }
         };
-        let (asked, asking) = (Arc::clone(&shared), Arc::clone(&link));
-        let answered = move || answer(&asked, word, None).map(|answer| say(&asking, &answer));
+        let (task_shared, task_conn) = (Arc::clone(&shared), Arc::clone(&conn));
+        let job = move || {
+            execute(&task_shared, word, None).map(|response| send_and_close(&task_conn, &response))
+        };
         // In a task of its own, since the runtime panics when the system gives it no thread.
-        let answered =
-            tokio::spawn(async move { tokio::task::spawn_blocking(answered).await }).await;
-        match answered {
+        let result = tokio::spawn(async move { tokio::task::spawn_blocking(job).await }).await;
+        match result {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(Halted))) => return,
+            Ok(Ok(Err(ShuttingDown))) => return,
             Ok(Err(error)) => std::panic::resume_unwind(error.into_panic()),
             Err(_) => {
                 // The question, and with it the socket, is kept until there is a thread some day.
-                link.hang_up();
+                conn.shutdown_socket();
                 let now = shared.clock.now();
-                if shared.notices.may_write("no thread for a word", now) {
+                if shared.log_limiter.should_log("no thread for a word", now) {
                     tracing::warn!(word = word.name(), "no thread to answer a four-letter word");
                 }
             }
@@ -143,24 +147,24 @@ const VERSION: &str = concat!(
 );
 
 /// The whole answer to a word.
-fn answer(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, Halted> {
+fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, ShuttingDown> {
     if !shared.config.four_letter_words.allows(word.name()) {
         return Ok(format!(
             "{} is not executed because it is not in the whitelist.\n",
             word.name()
         ));
     }
-    let is_about_process = matches!(
+    let works_without_quorum = matches!(
         word,
         Word::Ruok | Word::Envi | Word::Gtmk | Word::Stmk | Word::Isro
     );
-    if !is_about_process && !shared.lock()?.engine.serves() {
+    if !works_without_quorum && !shared.lock()?.engine.is_serving() {
         return Ok("This ZooKeeper instance is not currently serving requests\n".to_owned());
     }
-    let begun = Instant::now();
+    let start = Instant::now();
     let text = match word {
         Word::Ruok => "imok".to_owned(),
-        Word::Isro if shared.lock()?.engine.serves() => "rw".to_owned(),
+        Word::Isro if shared.lock()?.engine.is_serving() => "rw".to_owned(),
         Word::Isro => "null".to_owned(),
         Word::Srvr => stats::srvr(shared)?,
         Word::Stat => stats::stat(shared)?,
@@ -168,7 +172,10 @@ fn answer(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, 
         Word::Crst => {
             let mut last = None;
             loop {
-                last = shared.lock()?.engine.reset_connections(last, ROWS);
+                last = shared
+                    .lock()?
+                    .engine
+                    .reset_connection_stats(last, ROWS_PER_BATCH);
                 if last.is_none() {
                     break;
                 }
@@ -198,7 +205,7 @@ fn answer(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, 
     };
     tracing::debug!(
         word = word.name(),
-        took_us = begun.elapsed().as_micros() as u64,
+        took_us = start.elapsed().as_micros() as u64,
         "answered a four-letter word"
     );
     Ok(text)
@@ -209,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_exact() {
+    fn parse_accepts_only_exact_lowercase_words() {
         assert_eq!(Word::parse(b"ruok"), Some(Word::Ruok));
         assert_eq!(Word::parse(b"RUOK"), None);
         assert_eq!(Word::parse(&[0, 0, 0, 45]), None);

@@ -7,44 +7,44 @@ use zk_proto::OpCode;
 
 use super::VERSION;
 use crate::driver::clock::wall_ms;
-use crate::driver::halt::Halted;
-use crate::driver::link::Link;
-use crate::driver::shared::{Locked, Shared};
+use crate::driver::conn_handle::ConnHandle;
+use crate::driver::shared::{LockedState, Shared};
+use crate::driver::shutdown::ShuttingDown;
 use crate::pipeline::ConnectionInfo;
 use crate::tree::DataTree;
 
-pub(super) fn srvr(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn srvr(shared: &Shared) -> Result<String, ShuttingDown> {
     let locked = shared.lock()?;
     let mut text = format!("Zookeeper version: {VERSION}\n");
-    totals(&locked, &mut text);
+    write_totals(&locked, &mut text);
     Ok(text)
 }
 
-pub(super) fn stat(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn stat(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut text = format!("Zookeeper version: {VERSION}\nClients:\n");
-    for (info, link) in connections(shared)? {
-        head(link.as_deref(), &info, &mut text);
+    for (info, conn) in connections(shared)? {
+        write_connection_prefix(conn.as_deref(), &info, &mut text);
         text.push_str(")\n");
     }
     text.push('\n');
-    totals(&*shared.lock()?, &mut text);
+    write_totals(&*shared.lock()?, &mut text);
     Ok(text)
 }
 
 /// How many nodes there are, and how many bytes they have with their paths. Apache ZooKeeper has the root under two names, and counts both.
-pub(super) fn nodes(tree: &DataTree) -> (usize, u64) {
+pub(super) fn node_count_and_size(tree: &DataTree) -> (usize, u64) {
     (tree.node_count() + 1, tree.data_size() + 1)
 }
 
-fn totals(locked: &Locked, text: &mut String) {
+fn write_totals(locked: &LockedState, text: &mut String) {
     let counters = locked.engine.counters();
     let latency = &counters.latency;
     let _ = write!(
         text,
         "Latency min/avg/max: {}/{}/{}\nReceived: {}\nSent: {}\nConnections: {}\nOutstanding: {}\nZxid: 0x{:x}\n\
          Mode: {}\nNode count: {}\n",
-        latency.shortest(),
-        mean(latency.mean()),
+        latency.min_or_zero(),
+        format_mean(latency.mean()),
         latency.max,
         counters.received,
         counters.sent,
@@ -52,32 +52,32 @@ fn totals(locked: &Locked, text: &mut String) {
         locked.engine.pending_requests(),
         locked.engine.tree().last_zxid().0,
         locked.engine.mode(),
-        nodes(locked.engine.tree()).0,
+        node_count_and_size(locked.engine.tree()).0,
     );
 }
 
 /// As Java prints a double of at most four decimals: `0.0`, `1.25`.
-pub(super) fn mean(value: f64) -> String {
+pub(super) fn format_mean(value: f64) -> String {
     let rounded = (value * 10_000.0).round() / 10_000.0;
     format!("{rounded:?}")
 }
 
 /// A connection, and its sending side.
-type Row = (ConnectionInfo, Option<Arc<Link>>);
+type ConnectionRow = (ConnectionInfo, Option<Arc<ConnHandle>>);
 
-fn connections(shared: &Shared) -> Result<Vec<Row>, Halted> {
-    shared.rows(|locked, last: Option<&Row>| {
-        let after = locked.engine.connections(last.map(|(info, _)| info.conn));
-        Box::new(after.map(|info| (info, locked.link(info.conn).cloned())))
+fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, ShuttingDown> {
+    shared.collect_rows(|locked, last: Option<&ConnectionRow>| {
+        let infos = locked.engine.connections(last.map(|(info, _)| info.conn));
+        Box::new(infos.map(|info| (info, locked.conn(info.conn).cloned())))
     })
 }
 
 /// The part of a connection's line that `stat` and `cons` share, without the closing parenthesis.
-fn head(link: Option<&Link>, info: &ConnectionInfo, text: &mut String) {
-    let peer = link.map_or_else(String::new, |link| link.peer().to_string());
+fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, text: &mut String) {
+    let peer = conn.map_or_else(String::new, |conn| conn.peer().to_string());
     // Interest bits of a selection key: 1 = read, 4 = write.
-    let ops = link.map_or(0, |link| {
-        u8::from(link.may_read()) + if link.is_blocked() { 4 } else { 0 }
+    let ops = conn.map_or(0, |conn| {
+        u8::from(conn.can_read()) + if conn.is_blocked() { 4 } else { 0 }
     });
     let _ = write!(
         text,
@@ -86,20 +86,20 @@ fn head(link: Option<&Link>, info: &ConnectionInfo, text: &mut String) {
     );
 }
 
-pub(super) fn cons(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn cons(shared: &Shared) -> Result<String, ShuttingDown> {
     let (now, wall) = (shared.clock.now(), wall_ms());
-    let wall_of =
+    let to_wall_ms =
         |time: crate::time::Time| wall - i64::try_from(now.since(time).as_millis()).unwrap_or(0);
     let mut text = String::new();
-    for (info, link) in connections(shared)? {
-        head(link.as_deref(), &info, &mut text);
+    for (info, conn) in connections(shared)? {
+        write_connection_prefix(conn.as_deref(), &info, &mut text);
         if let Some(session) = info.session {
             let _ = write!(
                 text,
                 ",sid=0x{:x},lop={},est={},to={}",
                 session.0,
                 op_name(info.last_op),
-                wall_of(info.since),
+                to_wall_ms(info.established),
                 info.timeout_ms
             );
             if info.last_cxid.0 >= 0 {
@@ -109,9 +109,9 @@ pub(super) fn cons(shared: &Shared) -> Result<String, Halted> {
                 text,
                 ",lzxid=0x{:x},lresp={},llat={},minlat={},avglat={},maxlat={}",
                 info.last_zxid.0,
-                wall_of(info.last_response),
+                to_wall_ms(info.last_response),
                 info.last_latency,
-                info.latency.shortest(),
+                info.latency.min_or_zero(),
                 info.latency.mean() as u64,
                 info.latency.max,
             );
@@ -123,7 +123,7 @@ pub(super) fn cons(shared: &Shared) -> Result<String, Halted> {
 }
 
 /// ZooKeeper keeps a history of digests; this server knows that of now.
-pub(super) fn hash(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn hash(shared: &Shared) -> Result<String, ShuttingDown> {
     let locked = shared.lock()?;
     let tree = locked.engine.tree();
     Ok(format!(

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use zk_proto::SessionId;
 
 use crate::driver::clock::wall_ms;
-use crate::driver::halt::Halted;
 use crate::driver::shared::Shared;
+use crate::driver::shutdown::ShuttingDown;
 use crate::pipeline::ConnId;
 use crate::time::Time;
 
-pub(super) fn wchs(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn wchs(shared: &Shared) -> Result<String, ShuttingDown> {
     let (connections, paths, total) = shared.lock()?.engine.watch_summary();
     Ok(format!(
         "{connections} connections watching {paths} paths\nTotal watches:{total}\n"
@@ -20,15 +20,15 @@ pub(super) fn wchs(shared: &Shared) -> Result<String, Halted> {
 }
 
 /// What is watched in the data table, and by whom: in order of connection, then of path.
-fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Halted> {
-    shared.rows(|locked, last: Option<&(ConnId, SessionId, String)>| {
-        let last = last.map(|(conn, _, path)| (*conn, path.as_str()));
+fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, ShuttingDown> {
+    shared.collect_rows(|locked, last: Option<&(ConnId, SessionId, String)>| {
+        let last = last.map(|(conn_id, _, path)| (*conn_id, path.as_str()));
         Box::new(locked.engine.watches(last))
     })
 }
 
 /// Escapes control characters. Watched paths are not validated, so one could forge lines.
-fn escaped(path: &str) -> String {
+fn escape_control_chars(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     for char in path.chars() {
         match char.is_control() {
@@ -39,10 +39,13 @@ fn escaped(path: &str) -> String {
     text
 }
 
-pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn wchp(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut by_path: BTreeMap<String, Vec<SessionId>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
-        by_path.entry(escaped(&path)).or_default().push(session);
+        by_path
+            .entry(escape_control_chars(&path))
+            .or_default()
+            .push(session);
     }
     let mut text = String::new();
     for (path, sessions) in by_path {
@@ -55,13 +58,13 @@ pub(super) fn wchp(shared: &Shared) -> Result<String, Halted> {
     Ok(text)
 }
 
-pub(super) fn wchc(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn wchc(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut by_session: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();
     for (_, session, path) in watches(shared)? {
         by_session
             .entry(session)
             .or_default()
-            .insert(escaped(&path));
+            .insert(escape_control_chars(&path));
     }
     let mut text = String::new();
     for (session, paths) in by_session {
@@ -75,29 +78,32 @@ pub(super) fn wchc(shared: &Shared) -> Result<String, Halted> {
 }
 
 /// Sessions with the time at which each ends, unless it is ending now, and where its connection comes from.
-type Ending = (SessionId, Option<Time>, Option<SocketAddr>);
+type SessionExpiry = (SessionId, Option<Time>, Option<SocketAddr>);
 
-fn endings(shared: &Shared) -> Result<Vec<Ending>, Halted> {
-    shared.rows(|locked, last: Option<&Ending>| {
-        let sessions = locked.engine.deadlines(last.map(|(session, ..)| *session));
+fn session_expiries(shared: &Shared) -> Result<Vec<SessionExpiry>, ShuttingDown> {
+    shared.collect_rows(|locked, last: Option<&SessionExpiry>| {
+        let sessions = locked
+            .engine
+            .session_deadlines(last.map(|(session, ..)| *session));
         Box::new(sessions.map(|(session, deadline)| {
-            let conn = locked.engine.connection_of(session);
-            let link = conn.and_then(|conn| locked.link(conn));
-            (session, deadline, link.map(|link| link.peer()))
+            let conn_id = locked.engine.connection_of(session);
+            let conn = conn_id.and_then(|conn_id| locked.conn(conn_id));
+            (session, deadline, conn.map(|conn| conn.peer()))
         }))
     })
 }
 
-pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
+pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
     let (now, wall) = (shared.clock.now(), wall_ms());
     let date = |deadline: Time| {
-        let left = deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;
-        super::conf::java_date(wall + left)
+        let remaining_ms =
+            deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;
+        super::conf::java_date(wall + remaining_ms)
     };
     // Here a connection lives as long as its session does.
     let mut sessions: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     let mut connections: BTreeMap<Time, Vec<String>> = BTreeMap::new();
-    for (session, deadline, peer) in endings(shared)? {
+    for (session, deadline, peer) in session_expiries(shared)? {
         let Some(deadline) = deadline else { continue };
         let line = format!("0x{:x}", session.0);
         if let Some(peer) = peer {
@@ -110,7 +116,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
     let tracks_sessions = shared.lock()?.engine.tracks_sessions();
     if tracks_sessions {
         let title = "SessionTracker dump:\nSession Sets";
-        put_sets(title, &sessions, date, &mut text);
+        write_expiry_sets(title, &sessions, date, &mut text);
     } else {
         // Only the leader knows the deadlines. This is the format of Apache ZooKeeper's learners.
         let sessions = shared.sessions()?;
@@ -121,7 +127,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
         }
     }
     let mut ephemerals: BTreeMap<SessionId, Vec<String>> = BTreeMap::new();
-    let rows = shared.rows(|locked, last: Option<&(SessionId, String)>| {
+    let rows = shared.collect_rows(|locked, last: Option<&(SessionId, String)>| {
         let last = last.map(|(session, path)| (*session, path.as_str()));
         Box::new(locked.engine.tree().ephemerals_after(last))
     })?;
@@ -141,13 +147,13 @@ pub(super) fn dump(shared: &Shared) -> Result<String, Halted> {
     }
     if tracks_sessions {
         let title = "Connections dump:\nConnections Sets";
-        put_sets(title, &connections, date, &mut text);
+        write_expiry_sets(title, &connections, date, &mut text);
     }
     Ok(text)
 }
 
 /// Prints lines by the time at which what they name ends.
-fn put_sets(
+fn write_expiry_sets(
     title: &str,
     sets: &BTreeMap<Time, Vec<String>>,
     date: impl Fn(Time) -> String,

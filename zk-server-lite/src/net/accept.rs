@@ -7,23 +7,23 @@ use mio::net::TcpListener;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 /// Java's default backlog.
-const BACKLOG: i32 = 1024;
+const DEFAULT_BACKLOG: i32 = 1024;
 
 /// A port that belongs to a server, which does not listen yet or not any more. Nobody else is given it meanwhile.
 #[derive(Debug)]
-pub(crate) struct Port(Socket);
+pub(crate) struct BoundPort(Socket);
 
-impl Port {
+impl BoundPort {
     /// Binds with `SO_REUSEADDR`, so that a restart on the same port need not wait for old connections. The wildcard of IPv4 also
     /// takes IPv6 where the machine has it, as with Java.
-    pub(crate) fn take(address: SocketAddr) -> io::Result<Self> {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
         if address.ip() == Ipv4Addr::UNSPECIFIED {
-            match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-                Err(error) if !is_final(&error) => {}
+            match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+                Err(error) if !is_port_error(&error) => {}
                 bound => return bound.map(Self),
             }
         }
-        bind(address).map(Self)
+        bind_socket(address).map(Self)
     }
 
     /// Where clients will connect.
@@ -34,20 +34,20 @@ impl Port {
     /// Lets clients connect.
     pub(crate) fn listen(self, backlog: Option<u32>) -> io::Result<Listener> {
         let backlog = backlog.and_then(|backlog| i32::try_from(backlog).ok());
-        self.0.listen(backlog.unwrap_or(BACKLOG))?;
+        self.0.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
         Ok(Listener(TcpListener::from_std(self.0.into())))
     }
 }
 
 /// Whether an error is about the port and not about IPv6.
-fn is_final(error: &io::Error) -> bool {
+fn is_port_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied
     )
 }
 
-fn bind(address: SocketAddr) -> io::Result<Socket> {
+fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM,
@@ -82,7 +82,7 @@ impl Drop for Listener {
 }
 
 /// Whether only the one connection failed.
-pub(super) fn is_peers_fault(error: &io::Error) -> bool {
+pub(super) fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted

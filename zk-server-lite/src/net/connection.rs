@@ -12,15 +12,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, FrameError};
 
-use crate::driver::end_reason::EndReason;
-use crate::driver::halt::Halted;
-use crate::driver::link::Link;
+use crate::driver::conn_handle::ConnHandle;
+use crate::driver::disconnect_reason::DisconnectReason;
 use crate::driver::shared::{Scratch, Shared};
+use crate::driver::shutdown::ShuttingDown;
 use crate::four_letter::{self, Word};
 
 /// Whether the socket is empty after a read that did not fill the buffer, and the poller is told when more arrives. That is
 /// so with epoll and kqueue.
-const SHORT_READ_EMPTIES: bool = cfg!(any(
+const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
     target_os = "linux",
     target_os = "android",
     target_os = "macos",
@@ -32,268 +32,287 @@ const SHORT_READ_EMPTIES: bool = cfg!(any(
 ));
 
 /// The largest room for received bytes that is kept for the next turn.
-const KEPT: usize = 1 << 20;
+const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// How far a connection is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Nobody knows yet what it wants.
-    Beginning,
+    Handshake,
     /// It sends requests.
     Serving,
     /// It has said a four-letter word, and ends with the answer.
-    Asking,
+    FourLetterWord,
     /// It ends when its output is sent.
-    Ending,
+    Closing,
 }
 
 /// What a connection needs next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextStep {
     /// News.
-    Nothing,
+    Wait,
     /// Another turn, after the others had theirs.
-    Turn,
+    Requeue,
     /// Nothing ever: it is over.
-    Removal,
+    Remove,
 }
 
 /// Received bytes that are not handled yet.
 #[derive(Debug, Default)]
-struct Received {
+struct PendingInput {
     /// Complete requests that the engine has not taken.
     frames: VecDeque<Bytes>,
     /// The beginning of a frame whose rest has not arrived.
     partial: BytesMut,
     /// An invalid length after the complete requests. The connection ends with it.
-    broken: Option<FrameError>,
+    frame_error: Option<FrameError>,
 }
 
 /// See the [module page](self).
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) link: Arc<Link>,
-    received: Option<Box<Received>>,
+    pub(super) handle: Arc<ConnHandle>,
+    pending: Option<Box<PendingInput>>,
     pub(super) stage: Stage,
     /// There may be something to read.
     pub(super) readable: bool,
     /// Whether the client has closed its side, which is found only by reading to the end.
-    pub(super) closed: bool,
+    pub(super) read_closed: bool,
     /// Whether it is queued for a turn.
     pub(super) queued: bool,
 }
 
 /// Memory of the poller that each connection uses during its turn.
 #[derive(Debug)]
-pub(super) struct Tools {
+pub(super) struct Buffers {
     /// Received bytes, until they are copied in one piece behind what they continue.
-    pub(super) window: Box<[u8]>,
+    pub(super) read_buf: Box<[u8]>,
     pub(super) scratch: Scratch,
 }
 
 impl Connection {
-    pub(super) fn new(link: Arc<Link>) -> Self {
+    pub(super) fn new(handle: Arc<ConnHandle>) -> Self {
         Self {
-            link,
-            received: None,
-            stage: Stage::Beginning,
+            handle,
+            pending: None,
+            stage: Stage::Handshake,
             readable: false,
-            closed: false,
+            read_closed: false,
             queued: false,
         }
     }
 
     /// Does what can be done now, reading at most once.
-    pub(super) fn turn(&mut self, shared: &Shared, tools: &mut Tools) -> Result<Next, Halted> {
-        self.link.looked_at();
-        if self.link.is_pipe() {
+    pub(super) fn process(
+        &mut self,
+        shared: &Shared,
+        buffers: &mut Buffers,
+    ) -> Result<NextStep, ShuttingDown> {
+        self.handle.clear_wake_pending();
+        if self.handle.is_pipe() {
             self.readable = true;
         }
-        if self.link.is_blocked() {
+        if self.handle.is_blocked() {
             // There may be less room than sockets tell of.
-            self.link.flush_blocked();
-            shared.pull(&self.link)?;
+            self.handle.retry_flush();
+            shared.pull_output(&self.handle)?;
         }
-        if self.link.is_cut() {
-            return Ok(Next::Removal);
+        if self.handle.is_aborted() {
+            return Ok(NextStep::Remove);
         }
-        if self.link.is_silent() {
-            return Ok(Next::Nothing);
+        if self.handle.is_blackholed() {
+            return Ok(NextStep::Wait);
         }
         match self.stage {
-            Stage::Ending => return Ok(self.end()),
-            Stage::Beginning if self.link.is_closing() => return Ok(Next::Removal),
-            Stage::Serving | Stage::Asking if self.link.is_closing() => {
-                self.stage = Stage::Ending;
-                return Ok(self.end());
+            Stage::Closing => return Ok(self.finish_closing()),
+            Stage::Handshake if self.handle.is_closing() => return Ok(NextStep::Remove),
+            Stage::Serving | Stage::FourLetterWord if self.handle.is_closing() => {
+                self.stage = Stage::Closing;
+                return Ok(self.finish_closing());
             }
-            Stage::Asking => return Ok(Next::Nothing),
-            Stage::Beginning | Stage::Serving => {}
+            Stage::FourLetterWord => return Ok(NextStep::Wait),
+            Stage::Handshake | Stage::Serving => {}
         }
-        if !self.link.may_read() {
-            return Ok(Next::Nothing);
+        if !self.handle.can_read() {
+            return Ok(NextStep::Wait);
         }
-        if let Some(received) = &mut self.received
-            && !received.frames.is_empty()
+        if let Some(pending) = &mut self.pending
+            && !pending.frames.is_empty()
         {
-            tools.scratch.frames = std::mem::take(&mut received.frames);
-            return self.hand_over(shared, tools);
+            buffers.scratch.frames = std::mem::take(&mut pending.frames);
+            return self.submit_frames(shared, buffers);
         }
         if !self.readable {
-            return Ok(Next::Nothing);
+            return Ok(NextStep::Wait);
         }
-        let received = match self.link.read(&mut tools.window) {
-            Ok(0) => return Ok(Next::Removal),
-            Ok(received) => received,
+        let bytes_read = match self.handle.read(&mut buffers.read_buf) {
+            Ok(0) => return Ok(NextStep::Remove),
+            Ok(bytes_read) => bytes_read,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.readable = false;
-                self.closed = false;
-                return Ok(Next::Nothing);
+                self.read_closed = false;
+                return Ok(NextStep::Wait);
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(Next::Turn),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                return Ok(NextStep::Requeue);
+            }
             Err(error) => {
-                tracing::debug!(peer = %self.link.peer(), %error, "cannot receive");
-                return Ok(Next::Removal);
+                tracing::debug!(peer = %self.handle.peer(), %error, "cannot receive");
+                return Ok(NextStep::Remove);
             }
         };
         // A pipe registers its waker only when it is found empty.
-        let told_of_more = SHORT_READ_EMPTIES && !self.link.is_pipe();
-        if told_of_more && received < tools.window.len() && !self.closed {
+        let short_read_drains = SHORT_READ_DRAINS_SOCKET && !self.handle.is_pipe();
+        if short_read_drains && bytes_read < buffers.read_buf.len() && !self.read_closed {
             self.readable = false;
         }
-        self.take(shared, tools, received)
+        self.on_read(shared, buffers, bytes_read)
     }
 
-    fn end(&self) -> Next {
-        if self.link.is_flushed() {
-            Next::Removal
+    fn finish_closing(&self) -> NextStep {
+        if self.handle.is_flushed() {
+            NextStep::Remove
         } else {
-            Next::Nothing
+            NextStep::Wait
         }
     }
 
     /// Handles what is in the window.
-    fn take(
+    fn on_read(
         &mut self,
         shared: &Shared,
-        tools: &mut Tools,
-        received: usize,
-    ) -> Result<Next, Halted> {
-        let partial = self.received.take().map(|received| received.partial);
+        buffers: &mut Buffers,
+        bytes_read: usize,
+    ) -> Result<NextStep, ShuttingDown> {
+        let partial = self.pending.take().map(|pending| pending.partial);
         let mut bytes = match partial {
             Some(partial) => partial,
             None => {
-                let mut bytes = std::mem::take(&mut tools.scratch.bytes);
+                let mut bytes = std::mem::take(&mut buffers.scratch.bytes);
                 bytes.clear();
                 bytes
             }
         };
-        bytes.extend_from_slice(&tools.window[..received]);
-        if self.stage == Stage::Beginning {
-            match first_bytes(&bytes) {
-                First::Frame => {}
-                First::Incomplete => {
-                    self.received().partial = bytes;
-                    return Ok(self.more());
+        bytes.extend_from_slice(&buffers.read_buf[..bytes_read]);
+        if self.stage == Stage::Handshake {
+            match parse_preamble(&bytes) {
+                Preamble::Frame => {}
+                Preamble::Incomplete => {
+                    self.pending_mut().partial = bytes;
+                    return Ok(self.next_step());
                 }
-                First::Word(word, argument) => {
-                    four_letter::ask(shared, &self.link, word, argument)?;
-                    self.stage = Stage::Asking;
-                    return Ok(Next::Turn);
+                Preamble::Word(word, argument) => {
+                    four_letter::dispatch(shared, &self.handle, word, argument)?;
+                    self.stage = Stage::FourLetterWord;
+                    return Ok(NextStep::Requeue);
                 }
             }
         }
         let decoder = FrameDecoder::new(shared.config.jute_max_buffer);
-        let sound = cut_frames(decoder, &mut bytes, &mut tools.scratch.frames);
-        let whole = !tools.scratch.frames.is_empty();
+        let decoded = decode_frames(decoder, &mut bytes, &mut buffers.scratch.frames);
+        let has_frames = !buffers.scratch.frames.is_empty();
         // The handshake could complete before the engine is passed the frame that follows it.
         let may_be_pipelined = match self.stage {
-            Stage::Beginning => whole && (tools.scratch.frames.len() > 1 || !bytes.is_empty()),
-            _ => !whole,
+            Stage::Handshake => {
+                has_frames && (buffers.scratch.frames.len() > 1 || !bytes.is_empty())
+            }
+            _ => !has_frames,
         };
         if may_be_pipelined {
-            shared.lock()?.engine.mark_pipelined(self.link.id);
+            shared.lock()?.engine.mark_pipelined(self.handle.id);
         }
-        if let Err(error) = sound {
-            self.received().broken = Some(error);
+        if let Err(error) = decoded {
+            self.pending_mut().frame_error = Some(error);
         } else if !bytes.is_empty() {
-            self.received().partial = if whole {
+            self.pending_mut().partial = if has_frames {
                 BytesMut::from(&bytes[..])
             } else {
                 // Not copied again for each piece that arrives.
                 std::mem::take(&mut bytes)
             };
         }
-        if bytes.capacity() <= KEPT {
-            tools.scratch.bytes = bytes;
+        if bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
+            buffers.scratch.bytes = bytes;
         }
-        self.hand_over(shared, tools)
+        self.submit_frames(shared, buffers)
     }
 
     /// Hands the complete requests to the engine, as many as it takes now.
-    fn hand_over(&mut self, shared: &Shared, tools: &mut Tools) -> Result<Next, Halted> {
-        let scratch = &mut tools.scratch;
+    fn submit_frames(
+        &mut self,
+        shared: &Shared,
+        buffers: &mut Buffers,
+    ) -> Result<NextStep, ShuttingDown> {
+        let scratch = &mut buffers.scratch;
         if !scratch.frames.is_empty() {
             self.stage = Stage::Serving;
-            shared.feed(&self.link, scratch)?;
-            shared.deliver(scratch);
+            shared.process_frames(&self.handle, scratch)?;
+            shared.flush_all(scratch);
         }
         if !scratch.frames.is_empty() {
-            self.received().frames = std::mem::take(&mut scratch.frames);
-            return Ok(self.more());
+            self.pending_mut().frames = std::mem::take(&mut scratch.frames);
+            return Ok(self.next_step());
         }
-        let Some(error) = self.received.as_ref().and_then(|received| received.broken) else {
+        let Some(error) = self
+            .pending
+            .as_ref()
+            .and_then(|pending| pending.frame_error)
+        else {
             // An idle connection owns nothing.
-            self.received
-                .take_if(|received| received.partial.is_empty());
-            return Ok(self.more());
+            self.pending.take_if(|pending| pending.partial.is_empty());
+            return Ok(self.next_step());
         };
-        if self.link.close() {
-            let session = shared.lock()?.engine.session_of(self.link.id);
-            shared.log_end(self.link.peer(), session, EndReason::Frame(error));
+        if self.handle.close() {
+            let session = shared.lock()?.engine.session_of(self.handle.id);
+            shared.log_disconnect(
+                self.handle.peer(),
+                session,
+                DisconnectReason::InvalidFrame(error),
+            );
         }
         Ok(match self.stage {
-            Stage::Beginning => Next::Removal,
+            Stage::Handshake => NextStep::Remove,
             // What came before it counts.
-            Stage::Serving | Stage::Asking | Stage::Ending => Next::Turn,
+            Stage::Serving | Stage::FourLetterWord | Stage::Closing => NextStep::Requeue,
         })
     }
 
     /// Whether there is something to do as soon as the others had their turn.
-    fn more(&self) -> Next {
-        let waiting = self
-            .received
+    fn next_step(&self) -> NextStep {
+        let has_frames = self
+            .pending
             .as_ref()
-            .is_some_and(|received| !received.frames.is_empty());
-        if self.link.may_read() && (waiting || self.readable) {
-            Next::Turn
+            .is_some_and(|pending| !pending.frames.is_empty());
+        if self.handle.can_read() && (has_frames || self.readable) {
+            NextStep::Requeue
         } else {
-            Next::Nothing
+            NextStep::Wait
         }
     }
 
-    fn received(&mut self) -> &mut Received {
-        self.received.get_or_insert_default()
+    fn pending_mut(&mut self) -> &mut PendingInput {
+        self.pending.get_or_insert_default()
     }
 }
 
 /// What a connection begins with.
-enum First {
+enum Preamble {
     Incomplete,
     Word(Word, Option<i64>),
     Frame,
 }
 
-fn first_bytes(bytes: &[u8]) -> First {
+fn parse_preamble(bytes: &[u8]) -> Preamble {
     let Some(first) = bytes.first_chunk() else {
-        return First::Incomplete;
+        return Preamble::Incomplete;
     };
     match Word::parse(first) {
-        None => First::Frame,
-        Some(word) if !word.has_argument() => First::Word(word, None),
+        None => Preamble::Frame,
+        Some(word) if !word.has_argument() => Preamble::Word(word, None),
         Some(word) => match bytes[4..].first_chunk() {
-            None => First::Incomplete,
-            Some(argument) => First::Word(word, Some(i64::from_be_bytes(*argument))),
+            None => Preamble::Incomplete,
+            Some(argument) => Preamble::Word(word, Some(i64::from_be_bytes(*argument))),
         },
     }
 }
@@ -302,7 +321,7 @@ fn first_bytes(bytes: &[u8]) -> First {
 ///
 /// # Errors
 /// When a length follows that no frame may have.
-fn cut_frames(
+fn decode_frames(
     decoder: FrameDecoder,
     bytes: &mut BytesMut,
     frames: &mut VecDeque<Bytes>,

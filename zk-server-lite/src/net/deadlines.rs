@@ -4,54 +4,57 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::driver::alarm::PollerIndex;
+use crate::driver::poll_waker::PollerIndex;
 use crate::pipeline::ConnId;
 
 /// See the [module page](self).
 #[derive(Debug)]
-pub(super) struct Deadlines {
-    patience: Duration,
+pub(super) struct DeadlineQueue {
+    timeout: Duration,
     /// A connection's number beside its place, which may have been given to another one.
-    waiting: VecDeque<(Instant, PollerIndex, ConnId)>,
+    entries: VecDeque<(Instant, PollerIndex, ConnId)>,
 }
 
-impl Deadlines {
-    pub(super) fn new(patience: Duration) -> Self {
+impl DeadlineQueue {
+    pub(super) fn new(timeout: Duration) -> Self {
         Self {
-            patience,
-            waiting: VecDeque::new(),
+            timeout,
+            entries: VecDeque::new(),
         }
     }
 
-    pub(super) fn add(&mut self, index: PollerIndex, conn: ConnId) {
+    pub(super) fn add(&mut self, index: PollerIndex, conn_id: ConnId) {
         let now = Instant::now();
         // None is further away than time goes.
-        if let Some(end) = now.checked_add(self.patience) {
-            self.waiting.push_back((end, index, conn));
+        if let Some(deadline) = now.checked_add(self.timeout) {
+            self.entries.push_back((deadline, index, conn_id));
         }
     }
 
     /// Forgets those at the front for which nobody waits any more; the time of the first that counts.
-    pub(super) fn next(&mut self, counts: impl Fn(PollerIndex, ConnId) -> bool) -> Option<Instant> {
-        while let Some((end, index, conn)) = self.waiting.front() {
-            if counts(*index, *conn) {
-                return Some(*end);
+    pub(super) fn next_deadline(
+        &mut self,
+        is_active: impl Fn(PollerIndex, ConnId) -> bool,
+    ) -> Option<Instant> {
+        while let Some((deadline, index, conn_id)) = self.entries.front() {
+            if is_active(*index, *conn_id) {
+                return Some(*deadline);
             }
-            self.waiting.pop_front();
+            self.entries.pop_front();
         }
         // Room for a burst is given back.
-        self.waiting.shrink_to(64);
+        self.entries.shrink_to(64);
         None
     }
 
     /// The next one that is over.
-    pub(super) fn pop_over(&mut self, now: Instant) -> Option<(PollerIndex, ConnId)> {
-        let (end, index, conn) = *self.waiting.front()?;
-        if end > now {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(PollerIndex, ConnId)> {
+        let (deadline, index, conn_id) = *self.entries.front()?;
+        if deadline > now {
             return None;
         }
-        self.waiting.pop_front();
-        Some((index, conn))
+        self.entries.pop_front();
+        Some((index, conn_id))
     }
 }
 
@@ -60,15 +63,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_deadlines_that_count_are_waited_for() {
-        let mut deadlines = Deadlines::new(Duration::from_secs(1));
+    fn inactive_deadlines_are_skipped() {
+        let mut deadlines = DeadlineQueue::new(Duration::from_secs(1));
         for number in 0..3 {
             deadlines.add(PollerIndex(number), ConnId(number.into()));
         }
-        let first = deadlines.next(|index, _| index != PollerIndex(0)).unwrap();
-        assert_eq!(deadlines.pop_over(first - Duration::from_millis(1)), None);
-        assert_eq!(deadlines.pop_over(first), Some((PollerIndex(1), ConnId(1))));
-        assert_eq!(deadlines.next(|_, _| false), None);
-        assert_eq!(deadlines.pop_over(first + Duration::from_secs(9)), None);
+        let first = deadlines
+            .next_deadline(|index, _| index != PollerIndex(0))
+            .unwrap();
+        assert_eq!(
+            deadlines.pop_expired(first - Duration::from_millis(1)),
+            None
+        );
+        assert_eq!(
+            deadlines.pop_expired(first),
+            Some((PollerIndex(1), ConnId(1)))
+        );
+        assert_eq!(deadlines.next_deadline(|_, _| false), None);
+        assert_eq!(deadlines.pop_expired(first + Duration::from_secs(9)), None);
     }
 }

@@ -8,40 +8,41 @@ use std::os::fd::{AsFd, AsRawFd};
 use rlimit::Resource;
 
 /// Kept for log files, snapshots, directories that are forced, and a purge, each several times over.
-const RESERVE: u64 = 32;
+const RESERVED_FDS: u64 = 32;
 
 /// How many descriptors this process may have, and how many of them are not for connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limit {
-    pub(super) all: u64,
-    pub(super) kept: u64,
+pub(crate) struct FdLimit {
+    pub(super) total: u64,
+    pub(super) reserved: u64,
 }
 
-impl Limit {
+impl FdLimit {
     /// As it is now: the program that embeds the server may change it.
-    pub(crate) fn now() -> Self {
+    pub(crate) fn current() -> Self {
         // A system that does not say it shows it when it gives no more.
         let (soft, _) = Resource::NOFILE
             .get()
             .unwrap_or((rlimit::INFINITY, rlimit::INFINITY));
-        Self::of(soft)
+        Self::new(soft)
     }
 
-    fn of(all: u64) -> Self {
+    fn new(total: u64) -> Self {
         Self {
-            all,
+            total,
             // Where there are few, some are left for clients.
-            kept: RESERVE.min(all / 4),
+            reserved: RESERVED_FDS.min(total / 4),
         }
     }
 
-    fn allows(self, number: u64) -> bool {
-        number < self.all - self.kept
+    fn allows(self, fd: u64) -> bool {
+        fd < self.total - self.reserved
     }
 
-    /// Whether the next descriptor is one for a connection. Asks the system for one, by copying `any`, and gives it back.
-    pub(crate) fn has_room(self, any: &impl AsFd) -> bool {
-        any.as_fd()
+    /// Whether the next descriptor is one for a connection. Asks the system for one, by copying `probe`, and gives it back.
+    pub(crate) fn has_free_fd(self, probe: &impl AsFd) -> bool {
+        probe
+            .as_fd()
             .try_clone_to_owned()
             .ok()
             .and_then(|next| u64::try_from(next.as_raw_fd()).ok())
@@ -54,12 +55,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_numbers_are_kept_and_some_are_left() {
-        let limit = Limit::of(200);
+    fn highest_fds_are_reserved_up_to_quarter_of_limit() {
+        let limit = FdLimit::new(200);
         assert!(limit.allows(167) && !limit.allows(168));
-        let few = Limit::of(40);
-        assert!(few.allows(29) && !few.allows(30));
-        assert!(Limit::of(rlimit::INFINITY).allows(1 << 40));
-        assert!(!Limit::of(0).allows(0));
+        let low_limit = FdLimit::new(40);
+        assert!(low_limit.allows(29) && !low_limit.allows(30));
+        assert!(FdLimit::new(rlimit::INFINITY).allows(1 << 40));
+        assert!(!FdLimit::new(0).allows(0));
     }
 }

@@ -14,75 +14,75 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::io::DuplexStream;
 use zk_proto::SessionId;
 
-use super::accept::{Listener, is_peers_fault};
-use super::connection::{Connection, Next, Stage, Tools};
-use super::deadlines::Deadlines;
+use super::accept::{Listener, is_connection_error};
+use super::connection::{Buffers, Connection, NextStep, Stage};
+use super::deadlines::DeadlineQueue;
 use super::descriptors;
-use crate::driver::alarm::{Alarm, PollerIndex};
-use crate::driver::end_reason::EndReason;
-use crate::driver::halt::{Failure, Halted};
-use crate::driver::link::Transport;
+use crate::driver::conn_handle::Transport;
+use crate::driver::disconnect_reason::DisconnectReason;
+use crate::driver::poll_waker::{PollWaker, PollerIndex};
 use crate::driver::shared::Shared;
+use crate::driver::shutdown::{Failure, ShuttingDown};
 
 /// How much is read at once.
-const READ: usize = 128 << 10;
+const READ_BUFFER_BYTES: usize = 128 << 10;
 /// Events taken at once.
-const EVENTS: usize = 1024;
+const MAX_EVENTS_PER_POLL: usize = 1024;
 /// Connections accepted before others get their turn.
-const ACCEPTS: usize = 64;
+const MAX_ACCEPTS_PER_POLL: usize = 64;
 /// How long a connection that is being closed may take to receive what it has coming.
-const LINGER: Duration = Duration::from_secs(5);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before accepting again, when the system refused a connection or too few files are free, and no connection
 /// ends meanwhile.
-const ACCEPT_AGAIN: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const LISTENER: Token = Token(usize::MAX);
-const ALARM: Token = Token(usize::MAX - 1);
+const WAKER: Token = Token(usize::MAX - 1);
 
 /// The poller before it runs. Everything that can fail at a start has been done.
 #[derive(Debug)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedPoller {
     poll: Poll,
     listener: Option<Listener>,
 }
 
-impl Prepared {
+impl PreparedPoller {
     /// Takes the listening socket, if there is one. Also returns the means to wake the poller.
-    pub(crate) fn new(mut listener: Option<Listener>) -> io::Result<(Self, Alarm)> {
+    pub(crate) fn new(mut listener: Option<Listener>) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
-        let alarm = Alarm::new(Waker::new(poll.registry(), ALARM)?);
+        let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
         if let Some(listener) = &mut listener {
             poll.registry()
                 .register(&mut listener.0, LISTENER, Interest::READABLE)?;
         }
-        Ok((Self { poll, listener }, alarm))
+        Ok((Self { poll, listener }, poll_waker))
     }
 
     /// Serves until the server stops.
     pub(crate) fn run(self, shared: &Arc<Shared>) {
-        let _guard = shared.halt.guard("poller");
+        let _guard = shared.shutdown.panic_guard("poller");
         let mut poller = Poller {
             shared,
             poll: self.poll,
             listener: self.listener,
-            acceptable: true,
-            accept_again: None,
+            accept_ready: true,
+            accept_retry_at: None,
             connections: Vec::new(),
-            free: Vec::new(),
-            queue: Vec::new(),
-            served: Vec::new(),
+            free_indices: Vec::new(),
+            ready: Vec::new(),
+            processing: Vec::new(),
             finished: Vec::new(),
-            called: Vec::new(),
+            woken: Vec::new(),
             pipes: Vec::new(),
-            handshakes: Deadlines::new(shared.config.sessionless_timeout),
-            endings: Deadlines::new(LINGER),
-            tools: Tools {
-                window: vec![0; READ].into(),
+            handshake_deadlines: DeadlineQueue::new(shared.config.sessionless_timeout),
+            linger_deadlines: DeadlineQueue::new(LINGER_TIMEOUT),
+            buffers: Buffers {
+                read_buf: vec![0; READ_BUFFER_BYTES].into(),
                 scratch: shared.take_scratch(),
             },
         };
         // A halted server drops its sockets with everything else.
-        let Err(Halted) = poller.serve();
+        let Err(ShuttingDown) = poller.serve();
     }
 }
 
@@ -91,79 +91,86 @@ struct Poller<'a> {
     poll: Poll,
     listener: Option<Listener>,
     /// Whether there may be a new connection to accept.
-    acceptable: bool,
+    accept_ready: bool,
     /// No connection is accepted before this time, unless another one ends.
-    accept_again: Option<Instant>,
+    accept_retry_at: Option<Instant>,
     connections: Vec<Option<Connection>>,
-    free: Vec<PollerIndex>,
+    free_indices: Vec<PollerIndex>,
     /// The connections that have something new, each once.
-    queue: Vec<PollerIndex>,
+    ready: Vec<PollerIndex>,
     /// The connections that have their turn now.
-    served: Vec<PollerIndex>,
+    processing: Vec<PollerIndex>,
     /// Connections that have ended and are to be removed.
     finished: Vec<PollerIndex>,
-    called: Vec<PollerIndex>,
+    woken: Vec<PollerIndex>,
     pipes: Vec<DuplexStream>,
-    handshakes: Deadlines,
-    endings: Deadlines,
-    tools: Tools,
+    handshake_deadlines: DeadlineQueue,
+    linger_deadlines: DeadlineQueue,
+    buffers: Buffers,
 }
 
 impl Poller<'_> {
-    fn serve(&mut self) -> Result<std::convert::Infallible, Halted> {
-        let mut events = Events::with_capacity(EVENTS);
+    fn serve(&mut self) -> Result<std::convert::Infallible, ShuttingDown> {
+        let mut events = Events::with_capacity(MAX_EVENTS_PER_POLL);
         loop {
-            let patience = self.patience();
-            match self.poll.poll(&mut events, patience) {
+            let timeout = self.poll_timeout();
+            match self.poll.poll(&mut events, timeout) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => {
-                    self.shared.halt.fail(Failure::Listen(error.to_string()));
-                    return Err(Halted);
+                    self.shared
+                        .shutdown
+                        .fail(Failure::Listen(error.to_string()));
+                    return Err(ShuttingDown);
                 }
             }
-            self.shared.alarm.take(&mut self.called, &mut self.pipes);
-            stay_frozen(self.shared);
-            if self.shared.halt.token().is_cancelled() {
-                return Err(Halted);
+            self.shared
+                .poll_waker
+                .take_pending(&mut self.woken, &mut self.pipes);
+            park_while_paused(self.shared);
+            if self.shared.shutdown.token().is_cancelled() {
+                return Err(ShuttingDown);
             }
-            self.note(&events);
-            self.turns()?;
+            self.enqueue_ready(&events);
+            self.process_ready()?;
             for pipe in std::mem::take(&mut self.pipes) {
                 self.admit_pipe(pipe)?;
             }
             self.accept()?;
-            self.expire()?;
+            self.close_timed_out()?;
         }
     }
 
     /// How long the poller can sleep if nothing happens.
-    fn patience(&mut self) -> Option<Duration> {
-        if !self.queue.is_empty() || self.acceptable || !self.shared.alarm.may_sleep() {
+    fn poll_timeout(&mut self) -> Option<Duration> {
+        if !self.ready.is_empty() || self.accept_ready || !self.shared.poll_waker.try_sleep() {
             return Some(Duration::ZERO);
         }
         let connections = &self.connections;
-        let stands = |stage| {
+        let is_in_stage = |stage| {
             move |index: PollerIndex, id| {
-                connection(connections, index)
-                    .is_some_and(|connection| connection.link.id == id && connection.stage == stage)
+                get_connection(connections, index).is_some_and(|connection| {
+                    connection.handle.id == id && connection.stage == stage
+                })
             }
         };
         let next = [
-            self.handshakes.next(stands(Stage::Beginning)),
-            self.endings.next(stands(Stage::Ending)),
-            self.accept_again,
+            self.handshake_deadlines
+                .next_deadline(is_in_stage(Stage::Handshake)),
+            self.linger_deadlines
+                .next_deadline(is_in_stage(Stage::Closing)),
+            self.accept_retry_at,
         ];
         let next = next.into_iter().flatten().min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
 
     /// Queues the connections that have something new.
-    fn note(&mut self, events: &Events) {
+    fn enqueue_ready(&mut self, events: &Events) {
         for event in events {
             match event.token() {
-                ALARM => {}
-                LISTENER => self.acceptable = true,
+                WAKER => {}
+                LISTENER => self.accept_ready = true,
                 Token(number) => {
                     let Some(index) = u32::try_from(number).ok().map(PollerIndex) else {
                         continue;
@@ -171,42 +178,42 @@ impl Poller<'_> {
                     if let Some(Some(connection)) = self.connections.get_mut(number) {
                         let closed = event.is_read_closed() || event.is_error();
                         connection.readable |= event.is_readable() || closed;
-                        connection.closed |= closed;
+                        connection.read_closed |= closed;
                         // Every new socket reports that it can be written. That matters only for a blocked connection.
-                        if connection.readable || connection.link.is_blocked() {
-                            enqueue(&mut self.queue, connection, index);
+                        if connection.readable || connection.handle.is_blocked() {
+                            enqueue(&mut self.ready, connection, index);
                         }
                     }
                 }
             }
         }
-        for index in self.called.drain(..) {
+        for index in self.woken.drain(..) {
             if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
-                enqueue(&mut self.queue, connection, index);
+                enqueue(&mut self.ready, connection, index);
             }
         }
     }
 
     /// Gives each queued connection one turn.
-    fn turns(&mut self) -> Result<(), Halted> {
-        std::mem::swap(&mut self.queue, &mut self.served);
-        for index in self.served.drain(..) {
+    fn process_ready(&mut self) -> Result<(), ShuttingDown> {
+        std::mem::swap(&mut self.ready, &mut self.processing);
+        for index in self.processing.drain(..) {
             let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) else {
                 continue;
             };
-            stay_frozen(self.shared);
+            park_while_paused(self.shared);
             connection.queued = false;
             let stage = connection.stage;
-            match connection.turn(self.shared, &mut self.tools)? {
-                Next::Nothing => {}
-                Next::Turn => enqueue(&mut self.queue, connection, index),
-                Next::Removal => {
+            match connection.process(self.shared, &mut self.buffers)? {
+                NextStep::Wait => {}
+                NextStep::Requeue => enqueue(&mut self.ready, connection, index),
+                NextStep::Remove => {
                     self.finished.push(index);
                     continue;
                 }
             }
-            if connection.stage == Stage::Ending && stage != Stage::Ending {
-                self.endings.add(index, connection.link.id);
+            if connection.stage == Stage::Closing && stage != Stage::Closing {
+                self.linger_deadlines.add(index, connection.handle.id);
             }
         }
         while let Some(index) = self.finished.pop() {
@@ -216,73 +223,74 @@ impl Poller<'_> {
     }
 
     /// Removes a connection.
-    fn remove(&mut self, index: PollerIndex) -> Result<(), Halted> {
+    fn remove(&mut self, index: PollerIndex) -> Result<(), ShuttingDown> {
         if let Some(connection) = self
             .connections
             .get_mut(index.0 as usize)
             .and_then(Option::take)
         {
-            self.free.push(index);
-            self.shared.dismiss(&connection.link)?;
+            self.free_indices.push(index);
+            self.shared.remove_connection(&connection.handle)?;
             // Its file is closed when the last thread that uses the connection releases it, which is now or soon.
-            if self.accept_again.take().is_some() {
-                self.acceptable = true;
+            if self.accept_retry_at.take().is_some() {
+                self.accept_ready = true;
             }
         }
         Ok(())
     }
 
     /// Closes connections that have not begun a session in time, or take too long to end.
-    fn expire(&mut self) -> Result<(), Halted> {
+    fn close_timed_out(&mut self) -> Result<(), ShuttingDown> {
         let now = Instant::now();
-        while let Some((index, id)) = self.handshakes.pop_over(now) {
-            let late = connection(&self.connections, index).filter(|connection| {
-                connection.link.id == id && connection.stage == Stage::Beginning
+        while let Some((index, id)) = self.handshake_deadlines.pop_expired(now) {
+            let timed_out = get_connection(&self.connections, index).filter(|connection| {
+                connection.handle.id == id && connection.stage == Stage::Handshake
             });
-            if let Some(connection) = late {
-                self.shared.metrics.sessionless();
-                let peer = connection.link.peer();
+            if let Some(connection) = timed_out {
+                self.shared.metrics.record_handshake_timeout();
+                let peer = connection.handle.peer();
                 self.shared
-                    .log_end(peer, SessionId(0), EndReason::NoSession);
+                    .log_disconnect(peer, SessionId(0), DisconnectReason::HandshakeTimeout);
                 self.remove(index)?;
             }
         }
-        while let Some((index, id)) = self.endings.pop_over(now) {
-            let late =
-                connection(&self.connections, index).filter(|connection| connection.link.id == id);
-            if let Some(connection) = late {
-                let peer = connection.link.peer();
+        while let Some((index, id)) = self.linger_deadlines.pop_expired(now) {
+            let timed_out = get_connection(&self.connections, index)
+                .filter(|connection| connection.handle.id == id);
+            if let Some(connection) = timed_out {
+                let peer = connection.handle.peer();
                 let session = self.shared.lock()?.engine.session_of(id);
-                self.shared.log_end(peer, session, EndReason::NotTaken);
+                self.shared
+                    .log_disconnect(peer, session, DisconnectReason::LingerTimeout);
                 self.remove(index)?;
             }
         }
         Ok(())
     }
 
-    fn accept(&mut self) -> Result<(), Halted> {
+    fn accept(&mut self) -> Result<(), ShuttingDown> {
         if self
-            .accept_again
-            .is_some_and(|again| again <= Instant::now())
+            .accept_retry_at
+            .is_some_and(|retry_at| retry_at <= Instant::now())
         {
-            self.accept_again = None;
-            self.acceptable = true;
+            self.accept_retry_at = None;
+            self.accept_ready = true;
         }
-        if !self.acceptable {
+        if !self.accept_ready {
             return Ok(());
         }
-        let descriptors = descriptors::Limit::now();
-        for _ in 0..ACCEPTS {
+        let fd_limit = descriptors::FdLimit::current();
+        for _ in 0..MAX_ACCEPTS_PER_POLL {
             let Some(listener) = &self.listener else {
-                self.acceptable = false;
+                self.accept_ready = false;
                 return Ok(());
             };
-            if !descriptors.has_room(&listener.0) {
+            if !fd_limit.has_free_fd(&listener.0) {
                 self.accept_later();
-                if self.may_write("no descriptors") {
+                if self.should_log("no descriptors") {
                     tracing::warn!(
-                        limit = descriptors.all,
-                        kept = descriptors.kept,
+                        limit = fd_limit.total,
+                        kept = fd_limit.reserved,
                         "no connection is accepted until one ends: the descriptors left are kept for the log and snapshots. \
                          Raise the limit of open files (ulimit -n, LimitNOFILE=) or lower maxCnxns"
                     );
@@ -296,13 +304,13 @@ impl Poller<'_> {
                     self.admit_socket(stream, peer)?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.acceptable = false;
+                    self.accept_ready = false;
                     return Ok(());
                 }
-                Err(error) if is_peers_fault(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     self.accept_later();
-                    if self.may_write("cannot accept") {
+                    if self.should_log("cannot accept") {
                         tracing::warn!(%error, "no connection is accepted until one ends: the system refuses");
                     }
                     return Ok(());
@@ -313,17 +321,23 @@ impl Poller<'_> {
     }
 
     fn accept_later(&mut self) {
-        self.acceptable = false;
-        self.accept_again = Some(Instant::now() + ACCEPT_AGAIN);
+        self.accept_ready = false;
+        self.accept_retry_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
     }
 
     /// Whether the log has room for another line of this kind.
-    fn may_write(&self, kind: &'static str) -> bool {
-        self.shared.notices.may_write(kind, self.shared.clock.now())
+    fn should_log(&self, kind: &'static str) -> bool {
+        self.shared
+            .log_limiter
+            .should_log(kind, self.shared.clock.now())
     }
 
-    fn admit_socket(&mut self, mut stream: TcpStream, peer: SocketAddr) -> Result<(), Halted> {
-        if self.shared.faults.refuses() {
+    fn admit_socket(
+        &mut self,
+        mut stream: TcpStream,
+        peer: SocketAddr,
+    ) -> Result<(), ShuttingDown> {
+        if self.shared.faults.should_refuse_connection() {
             tracing::debug!(%peer, "refusing a connection: a fault hook says so");
             return Ok(());
         }
@@ -332,30 +346,30 @@ impl Poller<'_> {
         {
             tracing::debug!(%peer, %error, "no keep-alive for a connection");
         }
-        let index = self.place();
-        let ready = stream.set_nodelay(true).and_then(|()| {
+        let index = self.allocate_index();
+        let registered = stream.set_nodelay(true).and_then(|()| {
             self.poll.registry().register(
                 &mut stream,
                 Token(index.0 as usize),
                 Interest::READABLE | Interest::WRITABLE,
             )
         });
-        if let Err(error) = ready {
+        if let Err(error) = registered {
             tracing::debug!(%peer, %error, "a connection died young");
-            self.free.push(index);
+            self.free_indices.push(index);
             return Ok(());
         }
         self.admit(peer, index, Transport::Tcp(stream))
     }
 
-    fn admit_pipe(&mut self, pipe: DuplexStream) -> Result<(), Halted> {
-        let index = self.place();
+    fn admit_pipe(&mut self, pipe: DuplexStream) -> Result<(), ShuttingDown> {
+        let index = self.allocate_index();
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-        let transport = Transport::pipe(pipe, Arc::clone(&self.shared.alarm), index);
+        let transport = Transport::pipe(pipe, Arc::clone(&self.shared.poll_waker), index);
         self.admit(peer, index, transport)?;
         // Nobody has told its waker yet.
         if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
-            enqueue(&mut self.queue, connection, index);
+            enqueue(&mut self.ready, connection, index);
         }
         Ok(())
     }
@@ -365,27 +379,27 @@ impl Poller<'_> {
         peer: SocketAddr,
         index: PollerIndex,
         transport: Transport,
-    ) -> Result<(), Halted> {
-        match self.shared.admit(peer, index, transport)? {
-            Ok(link) => {
-                self.handshakes.add(index, link.id);
-                if let Some(place) = self.connections.get_mut(index.0 as usize) {
-                    *place = Some(Connection::new(link));
+    ) -> Result<(), ShuttingDown> {
+        match self.shared.add_connection(peer, index, transport)? {
+            Ok(handle) => {
+                self.handshake_deadlines.add(index, handle.id);
+                if let Some(slot) = self.connections.get_mut(index.0 as usize) {
+                    *slot = Some(Connection::new(handle));
                 }
             }
             // Closed without a word, as Java does.
             Err(reason) => {
-                self.shared.metrics.rejected();
-                self.shared.log_end(peer, SessionId(0), reason);
-                self.free.push(index);
+                self.shared.metrics.record_rejected_connection();
+                self.shared.log_disconnect(peer, SessionId(0), reason);
+                self.free_indices.push(index);
             }
         }
         Ok(())
     }
 
     /// A free index of the table.
-    fn place(&mut self) -> PollerIndex {
-        self.free.pop().unwrap_or_else(|| {
+    fn allocate_index(&mut self) -> PollerIndex {
+        self.free_indices.pop().unwrap_or_else(|| {
             let number = u32::try_from(self.connections.len())
                 .expect("a process has fewer descriptors than 2^32");
             self.connections.push(None);
@@ -395,20 +409,20 @@ impl Poller<'_> {
 }
 
 /// Waits while a fault hook has the server frozen.
-fn stay_frozen(shared: &Shared) {
-    if shared.faults.is_frozen() {
-        shared.faults.stands_still();
+fn park_while_paused(shared: &Shared) {
+    if shared.faults.is_paused() {
+        shared.faults.on_poller_paused();
     }
-    shared.faults.park_while_frozen(&shared.halt);
+    shared.faults.park_while_paused(&shared.shutdown);
 }
 
-fn connection(connections: &[Option<Connection>], index: PollerIndex) -> Option<&Connection> {
+fn get_connection(connections: &[Option<Connection>], index: PollerIndex) -> Option<&Connection> {
     connections.get(index.0 as usize)?.as_ref()
 }
 
-fn enqueue(queue: &mut Vec<PollerIndex>, connection: &mut Connection, index: PollerIndex) {
+fn enqueue(ready: &mut Vec<PollerIndex>, connection: &mut Connection, index: PollerIndex) {
     if !connection.queued {
         connection.queued = true;
-        queue.push(index);
+        ready.push(index);
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
-use super::preparation::Preparation;
+use super::prep::Prep;
 use super::{ConnId, Engine};
 use crate::time::Time;
 
@@ -42,7 +42,7 @@ impl Latency {
 
     /// The shortest, 0 if there was none.
     #[must_use]
-    pub fn shortest(&self) -> u64 {
+    pub fn min_or_zero(&self) -> u64 {
         if self.count == 0 { 0 } else { self.min }
     }
 
@@ -61,21 +61,21 @@ impl Latency {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResponseSize {
     /// The latest, the smallest and the largest; none before the first.
-    seen: Option<(u64, u64, u64)>,
+    last_min_max: Option<(u64, u64, u64)>,
 }
 
 impl ResponseSize {
-    /// `frame` is the size of a frame with its length.
-    pub(crate) fn add(&mut self, frame: u64) {
-        let size = frame.saturating_sub(4);
-        let (_, min, max) = self.seen.unwrap_or((size, size, size));
-        self.seen = Some((size, min.min(size), max.max(size)));
+    /// `frame_len` is the size of a frame with its length.
+    pub(crate) fn add(&mut self, frame_len: u64) {
+        let size = frame_len.saturating_sub(4);
+        let (_, min, max) = self.last_min_max.unwrap_or((size, size, size));
+        self.last_min_max = Some((size, min.min(size), max.max(size)));
     }
 
     /// The latest, the smallest and the largest, if anything was sent.
     #[must_use]
     pub fn last_min_max(&self) -> Option<(u64, u64, u64)> {
-        self.seen
+        self.last_min_max
     }
 }
 
@@ -128,7 +128,7 @@ pub struct ConnectionInfo {
     /// Frames sent.
     pub sent: u64,
     /// When it was accepted.
-    pub since: Time,
+    pub established: Time,
     /// What it asked last.
     pub last_op: OpCode,
     /// The xid answered last.
@@ -153,33 +153,33 @@ impl Engine {
     /// Sets the server's statistics back (`srst`).
     pub fn reset_counters(&mut self) {
         self.replica.counters = Counters::default();
-        if let Some(membership) = &mut self.membership {
-            membership.zab.reset_counters();
+        if let Some(quorum) = &mut self.quorum {
+            quorum.zab.reset_counters();
         }
     }
 
     /// Returns the counts of elections and syncs; `None` on a standalone server.
     #[must_use]
     pub fn quorum_counters(&self) -> Option<zk_zab::Counters> {
-        Some(self.membership.as_ref()?.zab.counters())
+        Some(self.quorum.as_ref()?.zab.counters())
     }
 
     /// Sets the statistics of connections back (`crst`): of `max` that come after `last`, or of the first. Returns the last one,
     /// if there may be more.
-    pub fn reset_connections(&mut self, last: Option<ConnId>, max: usize) -> Option<ConnId> {
-        let mut reset = None;
-        for (conn, state) in self.replica.conns.range_mut(after(last)).take(max) {
+    pub fn reset_connection_stats(&mut self, last: Option<ConnId>, max: usize) -> Option<ConnId> {
+        let mut last_reset = None;
+        for (conn, state) in self.replica.conns.range_mut(range_after(last)).take(max) {
             state.received = 0;
             state.sent = 0;
             state.latency = Latency::default();
-            reset = Some(*conn);
+            last_reset = Some(*conn);
         }
-        reset
+        last_reset
     }
 
     /// Connections in order of their numbers: those that come after `last`, or all.
     pub fn connections(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnectionInfo> {
-        let conns = self.replica.conns.range(after(last));
+        let conns = self.replica.conns.range(range_after(last));
         conns.map(|(conn, state)| ConnectionInfo {
             conn: *conn,
             session: state.session(),
@@ -187,7 +187,7 @@ impl Engine {
             queued: state.queue.len(),
             received: state.received,
             sent: state.sent,
-            since: state.since,
+            established: state.established,
             last_op: state.last_op,
             last_cxid: state.last_cxid,
             last_zxid: state.last_zxid,
@@ -210,17 +210,15 @@ impl Engine {
     /// Requests in process.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.preparation
-            .as_ref()
-            .map_or(0, Preparation::outstanding)
+        self.prep.as_ref().map_or(0, Prep::outstanding_count)
     }
 
     /// Returns the requests that wait for a commit: those of all members on a leader, and those
     /// forwarded to the leader on a follower or observer.
     #[must_use]
     pub fn pending_requests(&self) -> usize {
-        match (&self.preparation, &self.membership) {
-            (None, Some(membership)) => membership.load().count,
+        match (&self.prep, &self.quorum) {
+            (None, Some(quorum)) => quorum.load().count,
             _ => self.outstanding(),
         }
     }
@@ -228,17 +226,17 @@ impl Engine {
     /// Returns whether this server tracks when sessions expire. Followers and observers do not.
     #[must_use]
     pub fn tracks_sessions(&self) -> bool {
-        self.preparation.is_some()
+        self.prep.is_some()
     }
 
     /// Sessions in order of id, those that come after `last` or all, with the time at which each ends; `None` for one that is
     /// ending now.
-    pub fn deadlines(
+    pub fn session_deadlines(
         &self,
         last: Option<SessionId>,
     ) -> impl Iterator<Item = (SessionId, Option<Time>)> {
-        let preparation = self.preparation.iter();
-        preparation.flat_map(move |leader| leader.tracker.deadlines(after(last)))
+        let prep = self.prep.iter();
+        prep.flat_map(move |prep| prep.tracker.deadlines(range_after(last)))
     }
 
     /// How many sessions there are.
@@ -278,7 +276,7 @@ impl Engine {
 }
 
 /// The range of all that come after one, or of all.
-pub(crate) fn after<T>(last: Option<T>) -> (Bound<T>, Bound<T>) {
+pub(crate) fn range_after<T>(last: Option<T>) -> (Bound<T>, Bound<T>) {
     (
         last.map_or(Bound::Unbounded, Bound::Excluded),
         Bound::Unbounded,

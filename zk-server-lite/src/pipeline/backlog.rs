@@ -2,7 +2,7 @@
 //!
 //! The log can store thousands of transactions at once, thousands of sessions can expire together, and every connection can
 //! watch the same node. Each call does only a part of that, limited by a [`Budget`]. The driver calls
-//! [`go_on`](Engine::go_on) while the engine [`is_behind`](Engine::is_behind), and lets other threads have the lock in
+//! [`run_pending`](Engine::run_pending) while the engine [`has_pending`](Engine::has_pending), and lets other threads have the lock in
 //! between. Only a single transaction and the answer to a single request are never divided.
 //!
 //! Requests that waited for a transaction are answered before the next transaction is applied. Then come transactions,
@@ -13,111 +13,111 @@ use std::collections::BTreeSet;
 
 use zk_proto::{SessionId, Xid};
 
-use super::admin::after;
-use super::preparation::Moment;
-use super::preparation::outstanding::{Pending, Reply};
-use super::preparation::sweep::Swept;
-use super::replica::conn::{CloseReason, Item, Queue};
+use super::admin::range_after;
+use super::prep::Timestamp;
+use super::prep::outstanding::{PendingTxn, ReplyTo};
+use super::prep::sweep::SweepOutcome;
+use super::replica::conn::{CloseReason, QueueItem, RequestQueue};
 use super::{Budget, ConnId, Engine};
 use crate::session::tracker::Expiry;
 use crate::time::Time;
 
 /// No transaction is applied while more connections than this have to be told of earlier events.
-const MAX_UNTOLD: usize = 1 << 20;
+const MAX_UNDELIVERED_EVENTS: usize = 1 << 20;
 /// Bytes of such events.
-const MAX_UNTOLD_BYTES: usize = 16 << 20;
+const MAX_UNDELIVERED_EVENT_BYTES: usize = 16 << 20;
 
 /// Does the next step of one kind of work. False if there is none.
-type Next = fn(&mut Engine, Time, i64) -> bool;
+type StepFn = fn(&mut Engine, Time, i64) -> bool;
 
 /// What goes on beside transactions. Clients that never pause leave always one to be applied, so half of each piece is for
 /// these, in equal parts, as far as they need it.
-const BESIDE: [Next; 8] = [
-    |engine, now, _| engine.look_next(now),
-    |engine, _, _| engine.register_next(),
+const BACKGROUND_STEPS: [StepFn; 8] = [
+    |engine, now, _| engine.advance_expiry_scan(now),
+    |engine, _, _| engine.resume_next_set_watches(),
     |engine, _, _| engine.replica.notify_next(),
-    |engine, now, _| engine.wake_next(now),
-    |engine, _, _| engine.forget_next(),
-    |engine, now, wall_ms| engine.expire_next(now, wall_ms),
-    |engine, now, wall_ms| engine.leave_next(now, wall_ms),
+    |engine, now, _| engine.unpause_next_conn(now),
+    |engine, _, _| engine.remove_next_stale_watch(),
+    |engine, now, wall_ms| engine.expire_next_session(now, wall_ms),
+    |engine, now, wall_ms| engine.advance_session_close(now, wall_ms),
     |engine, now, wall_ms| engine.sweep_next(now, wall_ms),
 ];
 
 impl Engine {
     /// Whether something was begun that can go on now.
     #[must_use]
-    pub fn is_behind(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         let replica = &self.replica;
-        self.looking.is_some()
+        self.expiry_scan.is_some()
             || !replica.ready.is_empty()
-            || self.next_safe().is_some()
-            || !replica.registering.is_empty()
-            || replica.notifications.untold() > 0
-            || self.may_wake()
-            || replica.watches.has_gone()
-            || self.is_behind_as_member()
-            || self.preparation.as_ref().is_some_and(|leader| {
-                leader.may_leave(&replica.tree)
-                    || (leader.tracker.has_expired() || leader.sweep.is_looking())
-                        && leader.has_room()
+            || self.next_durable_txn().is_some()
+            || !replica.pending_set_watches.is_empty()
+            || replica.notifications.undelivered() > 0
+            || self.can_unpause()
+            || replica.watches.has_stale()
+            || self.has_pending_quorum()
+            || self.prep.as_ref().is_some_and(|prep| {
+                prep.can_advance_session_close(&replica.tree)
+                    || (prep.tracker.has_expired() || prep.sweep.is_scanning())
+                        && prep.has_internal_capacity()
             })
     }
 
     /// Goes on with what was begun, for a piece. `wall_ms` is the wall clock, for the records.
-    pub fn go_on(&mut self, now: Time, wall_ms: i64) {
-        let piece = self.config.piece;
-        let budget = Budget::of(piece, self.work());
-        let part = piece.part(2 * BESIDE.len() as u64);
-        for next in BESIDE {
-            let budget = Budget::of(part, self.work());
-            while !budget.is_spent(self.work()) && next(self, now, wall_ms) {}
+    pub fn run_pending(&mut self, now: Time, wall_ms: i64) {
+        let limit = self.config.work_limit;
+        let budget = Budget::with_limit(limit, self.work());
+        let step_limit = limit.divided_by(2 * BACKGROUND_STEPS.len() as u64);
+        for step in BACKGROUND_STEPS {
+            let budget = Budget::with_limit(step_limit, self.work());
+            while !budget.is_spent(self.work()) && step(self, now, wall_ms) {}
         }
         while !budget.is_spent(self.work())
-            && (self.look_next(now)
-                || self.settle_next(now)
-                || self.expire_next(now, wall_ms)
-                || self.leave_next(now, wall_ms)
+            && (self.advance_expiry_scan(now)
+                || self.advance_committed(now)
+                || self.expire_next_session(now, wall_ms)
+                || self.advance_session_close(now, wall_ms)
                 || self.sweep_next(now, wall_ms))
         {}
-        self.go_on_as_member(Moment { now, wall_ms });
+        self.run_pending_quorum(Timestamp { now, wall_ms });
     }
 
     /// Does all that follows from transactions that are safe, however long that takes: nobody waits any more.
-    pub fn finish(&mut self, now: Time) {
-        while self.settle_next(now) {}
+    pub fn drain_committed(&mut self, now: Time) {
+        while self.advance_committed(now) {}
     }
 
     /// Does the next step of what follows from transactions that are safe. False if there is none.
-    pub(super) fn settle_next(&mut self, now: Time) -> bool {
-        self.serve_next(now)
-            || self.apply_next(now)
-            || self.register_next()
+    pub(super) fn advance_committed(&mut self, now: Time) -> bool {
+        self.serve_next_request(now)
+            || self.apply_next_txn(now)
+            || self.resume_next_set_watches()
             || self.replica.notify_next()
-            || self.wake_next(now)
-            || self.forget_next()
+            || self.unpause_next_conn(now)
+            || self.remove_next_stale_watch()
     }
 
     /// Serves the next request that waits for nothing any more.
-    pub(super) fn serve_next(&mut self, now: Time) -> bool {
+    pub(super) fn serve_next_request(&mut self, now: Time) -> bool {
         let Some(conn) = self.replica.ready.front().copied() else {
             return false;
         };
-        let waiting = self
+        let queue = self
             .replica
             .conns
             .get_mut(&conn)
             .map(|state| &mut state.queue);
-        let next = waiting
-            .filter(|queue| queue.has_request())
-            .and_then(Queue::pop_front);
+        let next = queue
+            .filter(|queue| queue.has_ready_request())
+            .and_then(RequestQueue::pop_front);
         match next {
-            Some(Item::Read(frame, received)) => {
+            Some(QueueItem::Read(frame, received)) => {
                 self.replica.work.add(1, 0);
-                self.read(conn, &frame, received, now);
+                self.handle_read(conn, &frame, received, now);
             }
-            Some(Item::Answer(answer)) => {
+            Some(QueueItem::Reply(reply)) => {
                 self.replica.work.add(1, 0);
-                self.replica.give(conn, answer);
+                self.replica.send_immediate_reply(conn, reply);
             }
             _ => {
                 self.replica.ready.pop_front();
@@ -127,70 +127,69 @@ impl Engine {
     }
 
     /// The oldest transaction, if it may be applied.
-    fn next_safe(&self) -> Option<&Pending> {
+    fn next_durable_txn(&self) -> Option<&PendingTxn> {
         // To a member the ensemble says what is safe.
-        let alone = self
-            .preparation
-            .as_ref()
-            .filter(|_| self.membership.is_none());
-        let next = alone?.next()?;
-        let may = next.header.zxid <= self.safe && !self.has_much_to_tell();
-        may.then_some(next)
+        let standalone_prep = self.prep.as_ref().filter(|_| self.quorum.is_none());
+        let next = standalone_prep?.peek_next()?;
+        let can_apply = next.header.zxid <= self.last_durable_zxid && !self.is_event_backlog_full();
+        can_apply.then_some(next)
     }
 
     /// Whether so many events are on their way that no transaction may add others.
-    pub(super) fn has_much_to_tell(&self) -> bool {
+    pub(super) fn is_event_backlog_full(&self) -> bool {
         let notifications = &self.replica.notifications;
-        notifications.untold() > MAX_UNTOLD || notifications.bytes() > MAX_UNTOLD_BYTES
+        notifications.undelivered() > MAX_UNDELIVERED_EVENTS
+            || notifications.bytes() > MAX_UNDELIVERED_EVENT_BYTES
     }
 
     /// Applies the oldest transaction, if it is safe.
-    fn apply_next(&mut self, now: Time) -> bool {
-        let Some(next) = self.next_safe() else {
+    fn apply_next_txn(&mut self, now: Time) -> bool {
+        let Some(next) = self.next_durable_txn() else {
             return false;
         };
         // What a connection asked before its write is done before it, and sees nothing of it.
-        if !self.replica.registering.is_empty()
-            && let Reply::Request { conn, .. } = next.reply
-            && self.replica.register(conn)
+        if !self.replica.pending_set_watches.is_empty()
+            && let ReplyTo::Request { conn, .. } = next.reply_to
+            && self.replica.resume_set_watches(conn)
         {
             return true;
         }
         let replica = &mut self.replica;
-        if let Some(preparation) = &mut self.preparation
-            && let Some(pending) = preparation.take_next()
+        if let Some(prep) = &mut self.prep
+            && let Some(pending) = prep.take_next()
         {
-            let looks_up = replica.watches.has_recursive() || !replica.tree.quotas().is_empty();
-            let above = if looks_up {
-                preparation.cost_above(&pending)
+            let needs_ancestors =
+                replica.watches.has_recursive() || !replica.tree.quotas().is_empty();
+            let ancestor_cost = if needs_ancestors {
+                prep.ancestor_lookup_cost(&pending)
             } else {
                 0
             };
-            let cost = pending.operations + pending.touched + above;
+            let cost = pending.op_count + pending.touched_count + ancestor_cost;
             replica.work.add(cost, pending.payload.len());
-            replica.apply(&pending, &preparation.prepared(&pending), now);
-            preparation.applied(&pending, &replica.tree);
+            replica.apply(&pending, &prep.prepared_txn(&pending), now);
+            prep.on_applied(&pending, &replica.tree);
         }
         true
     }
 
     /// Goes on with the next setWatches that was too long to be done at once.
-    pub(super) fn register_next(&mut self) -> bool {
-        let Some(conn) = self.replica.registering.front().copied() else {
+    pub(super) fn resume_next_set_watches(&mut self) -> bool {
+        let Some(conn) = self.replica.pending_set_watches.front().copied() else {
             return false;
         };
-        if !self.replica.register(conn) {
-            self.replica.registering.pop_front();
+        if !self.replica.resume_set_watches(conn) {
+            self.replica.pending_set_watches.pop_front();
         }
         true
     }
 
     /// Lets the next connection be read that was not because of the load.
-    fn wake_next(&mut self, now: Time) -> bool {
-        if !self.may_wake() {
+    fn unpause_next_conn(&mut self, now: Time) -> bool {
+        if !self.can_unpause() {
             return false;
         }
-        if let Some(conn) = self.replica.stalled.pop_first() {
+        if let Some(conn) = self.replica.paused_by_load.pop_first() {
             self.replica.work.add(1, 0);
             self.keep_alive(conn, now);
             self.replica.mark_dirty(conn);
@@ -198,38 +197,39 @@ impl Engine {
         true
     }
 
-    fn may_wake(&self) -> bool {
-        !self.replica.stalled.is_empty() && !self.is_loaded()
+    fn can_unpause(&self) -> bool {
+        !self.replica.paused_by_load.is_empty() && !self.is_overloaded()
     }
 
     /// Forgets the next watch of a connection that is gone.
-    fn forget_next(&mut self) -> bool {
-        let had = self.replica.watches.forget_next();
-        self.replica.work.add(usize::from(had), 0);
-        had
+    fn remove_next_stale_watch(&mut self) -> bool {
+        let removed = self.replica.watches.remove_next_stale();
+        self.replica.work.add(usize::from(removed), 0);
+        removed
     }
 
     /// Looks at the sessions' deadlines, after the sessions that cannot show that they live.
-    fn look_next(&mut self, now: Time) -> bool {
-        let Some((at, seen)) = self.looking else {
+    fn advance_expiry_scan(&mut self, now: Time) -> bool {
+        let Some((started_at, last_conn)) = self.expiry_scan else {
             return false;
         };
-        let next = |conns: &BTreeSet<ConnId>| conns.range(after(seen)).next().copied();
-        match next(&self.replica.stalled)
+        let next_conn =
+            |conns: &BTreeSet<ConnId>| conns.range(range_after(last_conn)).next().copied();
+        match next_conn(&self.replica.paused_by_load)
             .into_iter()
-            .chain(next(&self.replica.full))
+            .chain(next_conn(&self.replica.paused_by_queue))
             .min()
         {
             Some(conn) => {
                 self.replica.work.add(1, 0);
                 self.keep_alive(conn, now);
-                self.looking = Some((at, Some(conn)));
+                self.expiry_scan = Some((started_at, Some(conn)));
             }
             None => {
-                if let Some(preparation) = &mut self.preparation {
-                    preparation.tracker.look(at);
+                if let Some(prep) = &mut self.prep {
+                    prep.tracker.scan(started_at);
                 }
-                self.looking = None;
+                self.expiry_scan = None;
             }
         }
         true
@@ -241,50 +241,52 @@ impl Engine {
             && let Some(session) = state.session()
         {
             let timeout_ms = state.timeout_ms;
-            self.heard(session, timeout_ms, now);
+            self.touch_session(session, timeout_ms, now);
         }
     }
 
     /// Ends the next session whose time is up.
-    fn expire_next(&mut self, now: Time, wall_ms: i64) -> bool {
-        let leader = self.preparation.as_mut();
-        let Some(leader) = leader.filter(|leader| leader.has_room()) else {
+    fn expire_next_session(&mut self, now: Time, wall_ms: i64) -> bool {
+        let prep = self.prep.as_mut();
+        let Some(prep) = prep.filter(|prep| prep.has_internal_capacity()) else {
             return false;
         };
-        match leader.tracker.expire_next(now) {
+        match prep.tracker.expire_next(now) {
             None => return false,
-            Some(Expiry::Spared(_)) => self.replica.work.add(1, 0),
-            Some(Expiry::Ended(session)) => self.end_expired(session, Moment { now, wall_ms }),
+            Some(Expiry::Extended(_)) => self.replica.work.add(1, 0),
+            Some(Expiry::Expired(session)) => {
+                self.close_expired_session(session, Timestamp { now, wall_ms })
+            }
         }
         true
     }
 
     /// Ends a session whose client is silent, or that somebody wants to end. Its client just sees its connection closed.
-    pub(super) fn end_expired(&mut self, session: SessionId, at: Moment) {
+    pub(super) fn close_expired_session(&mut self, session: SessionId, at: Timestamp) {
         self.replica.counters.expired_sessions += 1;
         if let Some(conn) = self.connection_of(session) {
             self.replica.close(conn, CloseReason::SessionExpired);
         }
-        if let Some(preparation) = &mut self.preparation {
-            preparation.end_session(&self.replica.tree, session, Xid(0), Reply::None, at);
+        if let Some(prep) = &mut self.prep {
+            prep.close_session(&self.replica.tree, session, Xid(0), ReplyTo::None, at);
         }
     }
 
     /// Goes on with the next session that ends and has many nodes.
-    fn leave_next(&mut self, now: Time, wall_ms: i64) -> bool {
-        let at = Moment { now, wall_ms };
-        let leader = self.preparation.as_mut();
-        leader.is_some_and(|leader| leader.leave_next(&self.replica.tree, at))
+    fn advance_session_close(&mut self, now: Time, wall_ms: i64) -> bool {
+        let at = Timestamp { now, wall_ms };
+        let prep = self.prep.as_mut();
+        prep.is_some_and(|prep| prep.advance_session_close(&self.replica.tree, at))
     }
 
     /// Looks at the next container or TTL node.
     fn sweep_next(&mut self, now: Time, wall_ms: i64) -> bool {
-        let at = Moment { now, wall_ms };
-        let Some(preparation) = &mut self.preparation else {
+        let at = Timestamp { now, wall_ms };
+        let Some(prep) = &mut self.prep else {
             return false;
         };
-        let swept = preparation.sweep_next(&self.replica.tree, at);
-        self.replica.counters.swept += u64::from(swept == Swept::Deleted);
-        swept != Swept::Nothing
+        let outcome = prep.sweep_next(&self.replica.tree, at);
+        self.replica.counters.swept += u64::from(outcome == SweepOutcome::Deleted);
+        outcome != SweepOutcome::Idle
     }
 }

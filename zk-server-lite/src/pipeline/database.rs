@@ -18,15 +18,15 @@ pub struct Database {
     /// Sessions and their timeouts in milliseconds.
     pub sessions: BTreeMap<SessionId, i32>,
     /// Sessions whose end was replayed: their ids are not given again.
-    pub(super) former: BTreeSet<SessionId>,
+    pub(super) closed_sessions: BTreeSet<SessionId>,
     extended_types: bool,
     /// Whether a snapshot has brought any node.
     has_nodes: bool,
     /// The zxid from which on digests can be compared: before it, the tree may be ahead of the replay.
-    exact_from: Option<Zxid>,
+    verify_digests_from: Option<Zxid>,
     /// The digest that the snapshot notes, and the later transaction after which the tree must have it.
-    expected: Option<(Zxid, u64)>,
-    mismatch: Option<Zxid>,
+    expected_digest: Option<(Zxid, u64)>,
+    first_mismatch: Option<Zxid>,
 }
 
 impl Database {
@@ -39,19 +39,19 @@ impl Database {
         }
     }
 
-    /// Nothing at all, to be filled: sessions, access lists, nodes, [`snapshot_loaded`](Self::snapshot_loaded), then
+    /// Nothing at all, to be filled: sessions, access lists, nodes, [`on_snapshot_loaded`](Self::on_snapshot_loaded), then
     /// transactions.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
         Self {
             tree: DataTree::for_restore(extended_types),
             sessions: BTreeMap::new(),
-            former: BTreeSet::new(),
+            closed_sessions: BTreeSet::new(),
             extended_types,
             has_nodes: false,
-            exact_from: None,
-            expected: None,
-            mismatch: None,
+            verify_digests_from: None,
+            expected_digest: None,
+            first_mismatch: None,
         }
     }
 
@@ -61,7 +61,7 @@ impl Database {
     }
 
     /// Takes a session of a snapshot.
-    pub fn session(&mut self, id: SessionId, timeout_ms: i32) {
+    pub fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
         // 0 is who owns a node that is not ephemeral: its end would take nodes that are nobody's.
         if id != SessionId(0) {
             self.sessions.insert(id, timeout_ms);
@@ -69,34 +69,35 @@ impl Database {
     }
 
     /// Takes an access list of a snapshot.
-    pub fn acl(&mut self, id: i64, list: &[Acl]) {
-        self.tree.restore_acl(id, list);
+    pub fn restore_acl(&mut self, id: i64, acl: &[Acl]) {
+        self.tree.restore_acl(id, acl);
     }
 
     /// Takes a node of a snapshot; parents come first, and the root's path is empty.
     ///
     /// # Errors
     /// When the node's parent is not there, or the node is there already.
-    pub fn node(&mut self, entry: &NodeEntry<'_>) -> Result<(), RestoreError> {
+    pub fn restore_node(&mut self, entry: &NodeEntry<'_>) -> Result<(), RestoreError> {
         self.has_nodes = true;
         self.tree.restore_node(entry)
     }
 
     /// Says that the snapshot is complete and stands at `zxid`; `digest` is the tree's after the transaction it names.
     /// Without any node before it this is the start of an empty server.
-    pub fn snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
+    pub fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
         if !self.has_nodes {
             self.tree = DataTree::new(self.extended_types);
-            self.exact_from = Some(zxid);
+            self.verify_digests_from = Some(zxid);
         }
-        self.tree.snapshot_loaded(zxid);
+        self.tree.on_snapshot_loaded(zxid);
         // A digest older than the snapshot's name is left over from somewhere else.
-        if let Some((of, digest)) = digest.filter(|(of, _)| *of >= zxid) {
-            self.exact_from = Some(of);
-            if of == zxid {
-                self.compare(zxid, digest);
+        if let Some((digest_zxid, digest)) = digest.filter(|(digest_zxid, _)| *digest_zxid >= zxid)
+        {
+            self.verify_digests_from = Some(digest_zxid);
+            if digest_zxid == zxid {
+                self.verify_digest(zxid, digest);
             } else {
-                self.expected = Some((of, digest));
+                self.expected_digest = Some((digest_zxid, digest));
             }
         }
     }
@@ -107,27 +108,32 @@ impl Database {
         self.tree.apply(header, txn, None, &mut Vec::new());
         match txn {
             Txn::CreateSession { timeout } => {
-                self.session(header.client_id, *timeout);
+                self.restore_session(header.client_id, *timeout);
             }
             Txn::CloseSession { .. } => {
                 self.sessions.remove(&header.client_id);
-                self.former.insert(header.client_id);
+                self.closed_sessions.insert(header.client_id);
             }
             _ => {}
         }
-        if let Some((_, digest)) = self.expected.take_if(|(of, _)| *of == header.zxid) {
-            self.compare(header.zxid, digest);
+        if let Some((_, digest)) = self
+            .expected_digest
+            .take_if(|(digest_zxid, _)| *digest_zxid == header.zxid)
+        {
+            self.verify_digest(header.zxid, digest);
         }
         if let Some(digest) = digest.filter(|digest| digest.version == 2)
-            && self.exact_from.is_some_and(|from| header.zxid >= from)
+            && self
+                .verify_digests_from
+                .is_some_and(|from| header.zxid >= from)
         {
             let digest = digest.tree_digest.cast_unsigned();
             // Apache ZooKeeper updates the digest block only after it has applied a transaction, so
             // its snapshot can contain part of the next one. That transaction's digest decides.
-            if self.exact_from == Some(previous) && digest == self.tree.digest() {
-                self.mismatch = None;
+            if self.verify_digests_from == Some(previous) && digest == self.tree.digest() {
+                self.first_mismatch = None;
             }
-            self.compare(header.zxid, digest);
+            self.verify_digest(header.zxid, digest);
         }
     }
 
@@ -139,29 +145,29 @@ impl Database {
     ///   that should follow may be lost (`forceSync=no`, files that were removed). A zxid given twice would break what
     ///   clients build on: a lock's fencing token would go back. A member of an ensemble must not do this: what its nodes
     ///   show beyond its log may never have been committed, and its leader will tell.
-    pub fn settle(&mut self) -> bool {
-        let was_ahead = self.tree.catch_up();
+    pub fn finish_standalone_recovery(&mut self) -> bool {
+        let was_ahead = self.tree.advance_to_max_restored_zxid();
         let changed = self
             .tree
-            .loaded(|session| self.sessions.contains_key(&session));
+            .finish_restore(|session| self.sessions.contains_key(&session));
         was_ahead || changed
     }
 
     /// Ends recovery for a member of an ensemble. Nothing is dropped and history does not go on here: the leader tells what was agreed
     /// on, and ends sessions that nobody knows.
-    pub fn settle_as_member(&mut self) {
-        self.tree.loaded(|_| true);
+    pub fn finish_quorum_recovery(&mut self) {
+        self.tree.finish_restore(|_| true);
     }
 
     /// The first transaction after which the tree was not what whoever logged it had.
     #[must_use]
     pub fn digest_mismatch(&self) -> Option<Zxid> {
-        self.mismatch
+        self.first_mismatch
     }
 
-    fn compare(&mut self, zxid: Zxid, digest: u64) {
+    fn verify_digest(&mut self, zxid: Zxid, digest: u64) {
         if digest != self.tree.digest() {
-            self.mismatch.get_or_insert(zxid);
+            self.first_mismatch.get_or_insert(zxid);
         }
     }
 }
@@ -198,8 +204,8 @@ mod tests {
     /// transaction 2. Then replays transactions 2, 3, ... with `digests`.
     fn mismatch_after_replay(digests: &[Option<u64>]) -> Option<Zxid> {
         let mut database = Database::for_restore(true);
-        database.node(&root_after(2)).unwrap();
-        database.snapshot_loaded(Zxid(1), Some((Zxid(1), digest_after(1))));
+        database.restore_node(&root_after(2)).unwrap();
+        database.on_snapshot_loaded(Zxid(1), Some((Zxid(1), digest_after(1))));
         for (digest, zxid) in digests.iter().zip(2_u8..) {
             let txn = Txn::SetData(SetDataTxn {
                 path: "/".into(),
@@ -223,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_one_transaction_ahead_of_its_digest_is_not_a_mismatch() {
+    fn snapshot_one_txn_ahead_of_digest_is_not_mismatch() {
         assert_eq!(mismatch_after_replay(&[Some(digest_after(2))]), None);
     }
 
     #[test]
-    fn snapshot_mismatch_stands_unless_the_next_transaction_matches() {
+    fn snapshot_mismatch_is_reported_unless_next_txn_matches() {
         for next in [
             &[][..],
             &[None],
@@ -240,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatch_after_the_fuzzy_range_is_reported() {
+    fn mismatch_after_fuzzy_range_is_reported() {
         let digests = [Some(digest_after(2)), Some(0), Some(digest_after(4))];
         assert_eq!(mismatch_after_replay(&digests), Some(Zxid(3)));
     }

@@ -4,21 +4,21 @@
 //!
 //! * [`attach`](Engine::attach) and [`detach`](Engine::detach): a connection was opened, or has ended;
 //! * [`handle_frame`](Engine::handle_frame): a client has sent a request;
-//! * [`committed`](Engine::committed): transactions are stored in the log;
+//! * [`on_persisted`](Engine::on_persisted): transactions are stored in the log;
 //! * [`tick`](Engine::tick): time has passed, at [`next_deadline`](Engine::next_deadline) at the latest. A member of an ensemble has
-//!   [`tick_as_member`](Engine::tick_as_member) besides.
+//!   [`tick_quorum`](Engine::tick_quorum) besides.
 //!
 //! Then the driver does what the engine has decided:
 //!
 //! * it stores the transactions from [`take_appends`](Engine::take_appends);
 //! * for each connection from [`take_dirty`](Engine::take_dirty), it sends the [`output`](Engine::output), closes the
-//!   connection if [`wants_close`](Engine::wants_close) says so, and reads from it only while [`may_read`](Engine::may_read)
-//!   is true. It reports output that a client does not take with [`unsent`](Engine::unsent).
+//!   connection if [`close_reason`](Engine::close_reason) says so, and reads from it only while [`can_read`](Engine::can_read)
+//!   is true. It reports output that a client does not take with [`set_unsent_bytes`](Engine::set_unsent_bytes).
 //!
-//! Each call does a small piece of work. While [`is_behind`](Engine::is_behind) is true, work is left, and the driver calls
-//! [`go_on`](Engine::go_on).
+//! Each call does a small piece of work. While [`has_pending`](Engine::has_pending) is true, work is left, and the driver calls
+//! [`run_pending`](Engine::run_pending).
 //!
-//! The engine has two parts. The `Preparation` makes transactions of writes: it checks them against the tree and against all
+//! The engine has two parts. The `Prep` makes transactions of writes: it checks them against the tree and against all
 //! writes before them, and gives them the next zxid. A write that is refused becomes a transaction too, as in Apache ZooKeeper.
 //! When the transaction is stored, the `Replica` applies it to the tree and answers it. The replica also answers reads: at
 //! once, unless their connection waits for the answers to earlier requests. Every member of an ensemble has a replica, and only
@@ -36,15 +36,15 @@ mod backlog;
 mod connect;
 mod database;
 mod flow;
-mod membership;
-mod preparation;
+mod prep;
+mod quorum;
 mod replica;
 mod request;
 mod work;
 
 pub use admin::{ConnectionInfo, Counters, Latency, ResponseSize};
 pub use database::Database;
-pub use membership::{BadImage, ImageReader, Order, PeerEvent};
+pub use quorum::{Command, InvalidSnapshot, PeerEvent, SnapshotDecoder};
 pub use replica::conn::CloseReason;
 pub use work::{Budget, Work};
 
@@ -53,15 +53,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use zk_proto::frame::DEFAULT_MAX_FRAME;
+use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::{SessionId, Zxid};
 
 use crate::Secret;
-use crate::session::ids::SessionIds;
+use crate::session::ids::SessionIdGenerator;
 use crate::time::Time;
 use crate::tree::DataTree;
-use membership::Membership;
-use preparation::{Moment, Preparation};
+use prep::{Prep, Timestamp};
+use quorum::Quorum;
 use replica::Replica;
 
 /// The number of a connection. The driver chooses it and never uses it twice.
@@ -93,7 +93,7 @@ pub struct EngineConfig {
     /// `zkServerLite.leaderWait`: how long a member keeps its clients while nobody leads.
     pub leader_wait: Duration,
     /// The first session id, without the top byte. It must be a new random number at each start, or ids could be used twice.
-    pub session_start: u64,
+    pub session_id_seed: u64,
     /// `extendedTypesEnabled`: TTL nodes.
     pub extended_types: bool,
     /// `enforceQuota`.
@@ -107,9 +107,9 @@ pub struct EngineConfig {
     /// `globalOutstandingLimit`: requests in process above which busy connections are not read.
     pub global_outstanding_limit: usize,
     /// How many bytes of events can wait for a client that does not read, before its connection is closed.
-    pub max_unsent: usize,
+    pub max_unsent_bytes: usize,
     /// The size of the largest transaction, in bytes. Apache ZooKeeper could not read a longer one from the log.
-    pub max_txn: usize,
+    pub max_txn_bytes: usize,
     /// `znode.container.checkIntervalMs`.
     pub container_check_interval: Duration,
     /// `znode.container.maxPerMinute`.
@@ -118,8 +118,8 @@ pub struct EngineConfig {
     pub container_max_never_used: Duration,
     /// The secret of the data directory, for session passwords. `None`: they are those of Apache ZooKeeper, which everybody can know.
     pub secret: Option<Secret>,
-    /// How much work a call does before it leaves the rest to [`Engine::go_on`].
-    pub piece: Work,
+    /// How much work a call does before it leaves the rest to [`Engine::run_pending`].
+    pub work_limit: Work,
 }
 
 impl Default for EngineConfig {
@@ -132,20 +132,20 @@ impl Default for EngineConfig {
             server_id: 1,
             leader_serves: true,
             leader_wait: Duration::from_secs(1),
-            session_start: 0,
+            session_id_seed: 0,
             extended_types: false,
             enforce_quota: false,
             skip_acl: false,
             super_digest: None,
             digest_auth: true,
             global_outstanding_limit: 1000,
-            max_unsent: 64 << 20,
-            max_txn: 2 * DEFAULT_MAX_FRAME,
+            max_unsent_bytes: 64 << 20,
+            max_txn_bytes: 2 * DEFAULT_MAX_FRAME_BYTES,
             container_check_interval: Duration::from_secs(60),
             container_max_per_minute: 10_000,
             container_max_never_used: Duration::ZERO,
             secret: Some([0; 32].into()),
-            piece: Budget::PIECE,
+            work_limit: Budget::DEFAULT_LIMIT,
         }
     }
 }
@@ -156,41 +156,45 @@ pub struct Engine {
     config: Arc<EngineConfig>,
     replica: Replica,
     /// Only who leads has one. A server that stands alone always does.
-    preparation: Option<Preparation>,
+    prep: Option<Prep>,
     /// `None` for a server that stands alone.
-    membership: Option<Box<Membership>>,
+    quorum: Option<Box<Quorum>>,
     /// The last transaction that is stored in the log.
-    safe: Zxid,
+    last_durable_zxid: Zxid,
     /// Set while expired sessions are looked for: the time of the search, and the last connection that is not read whose session
     /// was given more time.
-    looking: Option<(Time, Option<ConnId>)>,
+    expiry_scan: Option<(Time, Option<ConnId>)>,
 }
 
 impl Engine {
     /// Starts with the state that was loaded. Each session can be silent for its full timeout from now on. A server with a
-    /// log has to [settle](Database::settle) the database first.
+    /// log has to [settle](Database::finish_standalone_recovery) the database first.
     #[must_use]
     pub fn new(config: EngineConfig, mut database: Database, now: Time) -> Self {
-        database.settle();
+        database.finish_standalone_recovery();
         let has_mismatch = database.digest_mismatch().is_some();
         let Database {
             tree,
             sessions,
-            former,
+            closed_sessions,
             ..
         } = database;
-        let known = former.into_iter().chain(sessions.keys().copied());
-        let session_ids = SessionIds::new(config.server_id, config.session_start, &known.collect());
+        let known_ids = closed_sessions.into_iter().chain(sessions.keys().copied());
+        let session_ids = SessionIdGenerator::new(
+            config.server_id,
+            config.session_id_seed,
+            &known_ids.collect(),
+        );
         let config = Arc::new(config);
-        let preparation = Preparation::new(Arc::clone(&config), &tree, &sessions, now);
+        let prep = Prep::new(Arc::clone(&config), &tree, &sessions, now);
         let mut replica = Replica::new(Arc::clone(&config), tree, sessions, session_ids);
         replica.counters.digest_mismatches = has_mismatch.into();
         Self {
-            safe: replica.tree.last_zxid(),
+            last_durable_zxid: replica.tree.last_zxid(),
             replica,
-            preparation: Some(preparation),
-            membership: None,
-            looking: None,
+            prep: Some(prep),
+            quorum: None,
+            expiry_scan: None,
             config,
         }
     }
@@ -212,71 +216,74 @@ impl Engine {
     /// A connection has ended. Its session stays alive, unless its client has asked for its end, but its watches are removed.
     pub fn detach(&mut self, conn: ConnId) {
         let state = self.replica.conns.get(&conn);
-        let farewell = state.and_then(|state| state.queue.farewell());
+        let pending_close = state.and_then(|state| state.queue.pending_close_session());
         self.replica.detach(conn);
-        if let Some((session, false)) = farewell {
+        if let Some((session, false)) = pending_close {
             self.forward_close(session);
-            self.listen_to_member();
+            self.collect_zab_outputs();
         }
     }
 
     /// All transactions up to `up_to` are stored. Applies some of them; while the engine [`is_behind`](Self::is_behind), the
-    /// others are left to [`go_on`](Self::go_on).
-    pub fn committed(&mut self, up_to: Zxid, now: Time) {
+    /// others are left to [`run_pending`](Self::run_pending).
+    pub fn on_persisted(&mut self, up_to: Zxid, now: Time) {
         debug_assert!(
-            (self.preparation.as_ref()).is_none_or(|preparation| up_to <= preparation.last()),
+            (self.prep.as_ref()).is_none_or(|prep| up_to <= prep.last_zxid()),
             "{up_to} was never given out"
         );
-        self.safe = self.safe.max(up_to);
-        let budget = Budget::of(self.config.piece, self.work());
-        while !budget.is_spent(self.work()) && self.settle_next(now) {}
+        self.last_durable_zxid = self.last_durable_zxid.max(up_to);
+        let budget = Budget::with_limit(self.config.work_limit, self.work());
+        while !budget.is_spent(self.work()) && self.advance_committed(now) {}
     }
 
     /// Time has passed: looks for expired sessions, and for containers and TTL nodes to delete. `wall_ms` is the wall clock
     /// in milliseconds, for the transactions.
     pub fn tick(&mut self, now: Time, wall_ms: i64) {
         // Also who follows: the leader ends sessions that no member has heard of.
-        if self.preparation.is_some() || self.serves() {
-            self.looking.get_or_insert((now, None));
+        if self.prep.is_some() || self.is_serving() {
+            self.expiry_scan.get_or_insert((now, None));
         }
-        if let Some(preparation) = &mut self.preparation {
-            preparation.sweep.tick(now);
+        if let Some(prep) = &mut self.prep {
+            prep.sweep.tick(now);
         }
-        self.go_on(now, wall_ms);
+        self.run_pending(now, wall_ms);
     }
 
     /// When [`tick`](Self::tick) has something to do.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        let preparation = self.preparation.as_ref()?;
-        let sessions = preparation.tracker.next_deadline();
-        sessions.into_iter().chain([preparation.sweep.next()]).min()
+        let prep = self.prep.as_ref()?;
+        let sessions = prep.tracker.next_deadline();
+        sessions
+            .into_iter()
+            .chain([prep.sweep.next_deadline()])
+            .min()
     }
 
     /// Ends a session as if it had expired. Returns false if there is no such session.
     pub fn expire_session(&mut self, session: SessionId, wall_ms: i64, now: Time) -> bool {
-        if self.membership.is_some() && self.preparation.is_none() {
-            let asked = self.forward_expiry(session);
-            self.go_on_as_member(Moment { now, wall_ms });
-            return asked;
+        if self.quorum.is_some() && self.prep.is_none() {
+            let forwarded = self.forward_expiry(session);
+            self.run_pending_quorum(Timestamp { now, wall_ms });
+            return forwarded;
         }
-        let preparation = self.preparation.as_mut();
-        let known = preparation.is_some_and(|leader| leader.tracker.mark_closing(session));
-        if known {
-            let at = Moment { now, wall_ms };
-            self.end_expired(session, at);
-            self.go_on_as_member(at);
+        let prep = self.prep.as_mut();
+        let marked = prep.is_some_and(|prep| prep.tracker.mark_closing(session));
+        if marked {
+            let at = Timestamp { now, wall_ms };
+            self.close_expired_session(session, at);
+            self.run_pending_quorum(at);
         }
-        known
+        marked
     }
 
     /// Transactions to append to the log, in order, since the last call.
     pub fn take_appends(&mut self, into: &mut Vec<Append>) {
         // A member's transactions go to the ensemble first.
-        if self.membership.is_none()
-            && let Some(preparation) = &mut self.preparation
+        if self.quorum.is_none()
+            && let Some(prep) = &mut self.prep
         {
-            preparation.take_appends(into);
+            prep.take_appends(into);
         }
     }
 
@@ -292,16 +299,19 @@ impl Engine {
 
     /// Whether and why a connection is to be closed, once its output is sent.
     #[must_use]
-    pub fn wants_close(&self, conn: ConnId) -> Option<CloseReason> {
-        self.replica.conns.get(&conn).and_then(|conn| conn.close)
+    pub fn close_reason(&self, conn: ConnId) -> Option<CloseReason> {
+        self.replica
+            .conns
+            .get(&conn)
+            .and_then(|conn| conn.close_reason)
     }
 
     /// How much work the engine has done so far. A loop that runs under the engine's lock uses it to limit itself with a
     /// [`Budget`].
     #[must_use]
     pub fn work(&self) -> Work {
-        let preparation = self.preparation.as_ref();
-        preparation.map_or(self.replica.work, |leader| self.replica.work + leader.work)
+        let prep = self.prep.as_ref();
+        prep.map_or(self.replica.work, |prep| self.replica.work + prep.work)
     }
 
     /// The tree.
@@ -320,13 +330,13 @@ impl Engine {
         &self,
         last: Option<SessionId>,
     ) -> impl Iterator<Item = (SessionId, i32)> {
-        let sessions = self.replica.sessions.range(admin::after(last));
+        let sessions = self.replica.sessions.range(admin::range_after(last));
         sessions.map(|(id, timeout_ms)| (*id, *timeout_ms))
     }
 
     /// The connection a session is attached by.
     #[must_use]
     pub fn connection_of(&self, session: SessionId) -> Option<ConnId> {
-        self.replica.owners.get(&session).copied()
+        self.replica.session_conns.get(&session).copied()
     }
 }

@@ -5,10 +5,10 @@ use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::RequestHeader;
 use zk_proto::{ErrorCode, OpCode, Zxid};
 
-use super::flow::promise_to_write;
-use super::preparation::outstanding::Reply;
-use super::preparation::{Client, Moment};
-use super::replica::conn::{Answer, CloseReason, Item};
+use super::flow::estimate_write_reply_len;
+use super::prep::outstanding::ReplyTo;
+use super::prep::{Requester, Timestamp};
+use super::replica::conn::{CloseReason, ImmediateReply, QueueItem};
 use super::{ConnId, Engine};
 use crate::time::Time;
 
@@ -19,40 +19,40 @@ impl Engine {
     /// the connection, when [`may_read`](Self::may_read) is true.
     #[must_use = "a frame that has to wait would be lost"]
     pub fn handle_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
-        let is_taken = self.take_frame(conn, frame, now, wall_ms);
-        self.go_on_as_member(Moment { now, wall_ms });
-        is_taken
+        let accepted = self.try_handle_frame(conn, frame, now, wall_ms);
+        self.run_pending_quorum(Timestamp { now, wall_ms });
+        accepted
     }
 
     /// Reports bytes after a connection's handshake that the driver has not passed as a frame yet.
     /// Has no effect once the handshake has completed.
     pub fn mark_pipelined(&mut self, conn: ConnId) {
         if let Some(state) = self.replica.conns.get_mut(&conn) {
-            state.is_pipelined |= !state.handshaken || state.is_reattaching();
+            state.is_pipelined |= !state.connect_received || state.is_reattaching();
         }
     }
 
-    fn take_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
-        let limits = self.limits();
+    fn try_handle_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
+        let limits = self.flow_limits();
         let replica = &mut self.replica;
         let Some(state) = replica.conns.get_mut(&conn) else {
             return true;
         };
-        if state.close.is_some() || state.ending {
+        if state.close_reason.is_some() || state.is_closing {
             return true;
         }
         state.is_pipelined |= state.is_reattaching();
-        if let Some(pause) = limits.pause(state) {
-            replica.note_pause(conn, Some(pause));
+        if let Some(reason) = limits.pause_reason(state) {
+            replica.set_pause_reason(conn, Some(reason));
             return false;
         }
         state.received += 1;
         replica.counters.received += 1;
         replica.counters.received_bytes += frame.len() as u64 + 4;
         replica.work.add(1, frame.len());
-        if !state.handshaken {
-            state.handshaken = true;
-            self.connect(conn, frame, now, wall_ms);
+        if !state.connect_received {
+            state.connect_received = true;
+            self.handle_connect_request(conn, frame, now, wall_ms);
             return true;
         }
         let mut reader = Reader::new(frame, "Request");
@@ -64,19 +64,19 @@ impl Engine {
             // A session is being refused or made: only the latter goes on, and it has an id by then.
             return true;
         };
-        if let Some(preparation) = &mut self.preparation {
-            preparation.tracker.touch(session, timeout_ms, now);
-        } else if let Some(membership) = &mut self.membership {
-            membership.touch(session, timeout_ms);
+        if let Some(prep) = &mut self.prep {
+            prep.tracker.touch(session, timeout_ms, now);
+        } else if let Some(quorum) = &mut self.quorum {
+            quorum.touch(session, timeout_ms);
         }
-        let is_alone = self.membership.is_none();
+        let is_standalone = self.quorum.is_none();
         match header.op {
             // Identities are added when they arrive, ahead of anything that waits: a write behind it needs them.
-            OpCode::AUTH => replica.auth(conn, header.xid, &mut reader),
+            OpCode::AUTH => replica.handle_auth(conn, header.xid, &mut reader),
             // No mechanism is configured: a null token.
-            OpCode::SASL => replica.answer_in_turn(
+            OpCode::SASL => replica.reply_in_order(
                 conn,
-                Answer {
+                ImmediateReply {
                     xid: header.xid,
                     zxid: Some(Zxid(0)),
                     err: ErrorCode::OK,
@@ -86,9 +86,9 @@ impl Engine {
             ),
             // Never forwarded: an Apache ZooKeeper 3.9 leader would execute it without checking
             // any ACL (CVE-2026-79993).
-            OpCode::DELETE_CONTAINER if !is_alone => replica.answer_in_turn(
+            OpCode::DELETE_CONTAINER if !is_standalone => replica.reply_in_order(
                 conn,
-                Answer {
+                ImmediateReply {
                     xid: header.xid,
                     zxid: None,
                     err: ErrorCode::BAD_ARGUMENTS,
@@ -96,8 +96,8 @@ impl Engine {
                     close: None,
                 },
             ),
-            OpCode::SYNC if !is_alone => {
-                self.ask(conn, session, header, &reader.rest(), now);
+            OpCode::SYNC if !is_standalone => {
+                self.submit_to_leader(conn, session, header, &reader.rest(), now);
             }
             OpCode::CREATE
             | OpCode::CREATE2
@@ -110,30 +110,30 @@ impl Engine {
             | OpCode::MULTI
             | OpCode::RECONFIG
             | OpCode::CLOSE_SESSION => {
-                let Some(preparation) = self.preparation.as_mut().filter(|_| is_alone) else {
-                    self.ask(conn, session, header, &reader.rest(), now);
+                let Some(prep) = self.prep.as_mut().filter(|_| is_standalone) else {
+                    self.submit_to_leader(conn, session, header, &reader.rest(), now);
                     return true;
                 };
-                let client = Client {
+                let requester = Requester {
                     session,
                     ids: &state.ids,
-                    reply: Reply::Request {
+                    reply_to: ReplyTo::Request {
                         conn,
                         op: header.op,
                     },
                 };
-                let (tree, at) = (&replica.tree, Moment { now, wall_ms });
-                let prepared = preparation.request(tree, client, header, &mut reader, at);
+                let (tree, at) = (&replica.tree, Timestamp { now, wall_ms });
+                let prepared = prep.prepare_request(tree, requester, header, &mut reader, at);
                 match prepared {
                     Ok(zxid) => {
-                        let promised = promise_to_write(header, frame.len());
-                        let item = zxid.map_or(Item::End, Item::Write);
-                        state.queue.push_back(item, promised);
+                        let reserved = estimate_write_reply_len(header, frame.len());
+                        let item = zxid.map_or(QueueItem::CloseSession, QueueItem::Write);
+                        state.queue.push_back(item, reserved);
                         state.last_write = zxid.unwrap_or(state.last_write);
                     }
-                    Err(err) => replica.answer_in_turn(
+                    Err(err) => replica.reply_in_order(
                         conn,
-                        Answer {
+                        ImmediateReply {
                             xid: header.xid,
                             zxid: None,
                             err,
@@ -144,26 +144,27 @@ impl Engine {
                 }
             }
             _ if !state.queue.is_empty() => {
-                let promised = self.promise(header, &mut reader);
+                let reserved = self.estimate_read_reply_len(header, &mut reader);
                 if let Some(state) = self.replica.conns.get_mut(&conn) {
                     // A copy: the frame is a piece of a receive buffer that may be much larger.
                     let frame = Bytes::copy_from_slice(frame);
-                    state.queue.push_back(Item::Read(frame, now), promised);
+                    state.queue.push_back(QueueItem::Read(frame, now), reserved);
                 }
             }
-            _ => self.read(conn, frame, now, now),
+            _ => self.handle_read(conn, frame, now, now),
         }
         true
     }
 
     /// Answers a request that makes no transaction.
-    pub(super) fn read(&mut self, conn: ConnId, frame: &Bytes, received: Time, now: Time) {
+    pub(super) fn handle_read(&mut self, conn: ConnId, frame: &Bytes, received: Time, now: Time) {
         let state = self.replica.conns.get(&conn);
         if let Some(session) = state.and_then(|state| state.session()) {
-            let preparation = self.preparation.as_ref();
+            let prep = self.prep.as_ref();
             // A member that does not lead hears of the end of a session by its transaction.
-            let lives = preparation.is_none_or(|leader| leader.tracker.is_alive(session));
-            self.replica.read(conn, frame, lives, received, now);
+            let is_session_alive = prep.is_none_or(|prep| prep.tracker.is_alive(session));
+            self.replica
+                .handle_read(conn, frame, is_session_alive, received, now);
         }
     }
 }

@@ -24,7 +24,7 @@ impl Work {
     }
 
     /// One of `count` equal parts, in which something can be done.
-    pub(crate) fn part(self, count: u64) -> Self {
+    pub(crate) fn divided_by(self, count: u64) -> Self {
         Self {
             items: (self.items / count).max(1),
             bytes: (self.bytes / count).max(1),
@@ -37,7 +37,7 @@ impl Work {
     }
 
     /// Counts a look for one of `ids` identities in an access list. Lists may have tens of thousands of entries.
-    pub(crate) const fn add_access(&mut self, entries: usize, ids: usize) {
+    pub(crate) const fn add_acl_check(&mut self, entries: usize, ids: usize) {
         // An entry with an address costs several others.
         self.items += (entries * (ids + 8) / 200) as u64;
     }
@@ -56,7 +56,7 @@ impl std::ops::Add for Work {
 
 /// Items above which one request is refused. A multi of some bytes for each operation may have each look through a list that
 /// took a megabyte to write, and no request is cut in pieces.
-pub(crate) const MOST_OF_A_REQUEST: u64 = 100_000;
+pub(crate) const MAX_WORK_ITEMS_PER_REQUEST: u64 = 100_000;
 
 /// How much may be done in one piece: it is spent when the engine's [`Work`] has grown by so much, in items or in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -66,7 +66,7 @@ pub struct Budget {
 
 impl Budget {
     /// What a piece may cost: about a millisecond.
-    pub const PIECE: Work = Work {
+    pub const DEFAULT_LIMIT: Work = Work {
         items: 1000,
         bytes: 1 << 20,
     };
@@ -74,14 +74,14 @@ impl Budget {
     /// Begins a piece when the engine has done `work`.
     #[must_use]
     pub const fn new(work: Work) -> Self {
-        Self::of(Self::PIECE, work)
+        Self::with_limit(Self::DEFAULT_LIMIT, work)
     }
 
-    pub(crate) const fn of(piece: Work, work: Work) -> Self {
+    pub(crate) const fn with_limit(limit: Work, work: Work) -> Self {
         Self {
             end: Work {
-                items: work.items + piece.items,
-                bytes: work.bytes + piece.bytes,
+                items: work.items + limit.items,
+                bytes: work.bytes + limit.bytes,
             },
         }
     }

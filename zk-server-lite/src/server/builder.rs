@@ -9,8 +9,8 @@ use super::in_process::CurrentServer;
 use super::{StartError, ZkServer, launch};
 use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
-use crate::ensemble::Seat;
-use crate::net::accept::Port;
+use crate::ensemble::QuorumPeer;
+use crate::net::accept::BoundPort;
 use crate::storage::{Disk, RealDisk};
 
 /// Options of a [`ZkServer`], from [`ZkServer::builder`].
@@ -69,8 +69,8 @@ impl ZkServerBuilder {
     }
 
     /// Whether a transaction is forced to the disk before it is answered (`forceSync`). Default: yes.
-    pub fn force_sync(mut self, force: bool) -> Self {
-        self.config.force_sync = force;
+    pub fn force_sync(mut self, enabled: bool) -> Self {
+        self.config.force_sync = enabled;
         self
     }
 
@@ -94,17 +94,17 @@ impl ZkServerBuilder {
     }
 
     /// The shortest and the longest session timeout. A client that asks for another one gets the nearest of the two.
-    pub fn session_timeouts(mut self, least: Duration, greatest: Duration) -> Self {
+    pub fn session_timeouts(mut self, min: Duration, max: Duration) -> Self {
         let ms = |duration: Duration| i32::try_from(duration.as_millis()).unwrap_or(i32::MAX);
-        self.config.min_session_timeout = Some(ms(least));
-        self.config.max_session_timeout = Some(ms(greatest));
+        self.config.min_session_timeout = Some(ms(min));
+        self.config.max_session_timeout = Some(ms(max));
         self
     }
 
     /// Whether nodes can have a time to live (`extendedTypesEnabled`). Default: no, as in Apache ZooKeeper, so that a service that needs
     /// them fails in its tests and not in production.
-    pub fn ttl_nodes(mut self, allowed: bool) -> Self {
-        self.config.extended_types = allowed;
+    pub fn ttl_nodes(mut self, enabled: bool) -> Self {
+        self.config.extended_types = enabled;
         self
     }
 
@@ -141,11 +141,11 @@ impl ZkServerBuilder {
     }
 
     /// The port of a server with these options, for whoever has to know it before the server starts; `None` if it has none.
-    pub(crate) fn take_port(&self) -> Result<Option<Port>, StartError> {
+    pub(crate) fn bind_port(&self) -> Result<Option<BoundPort>, StartError> {
         let Some(address) = self.config.client_address else {
             return Ok(None);
         };
-        let port = Port::take(address).map_err(Arc::new);
+        let port = BoundPort::bind(address).map_err(Arc::new);
         port.map(Some)
             .map_err(|reason| StartError::Listen { address, reason })
     }
@@ -153,12 +153,12 @@ impl ZkServerBuilder {
     /// Starts a member of an ensemble, with its files on that disk.
     pub(crate) async fn start_member(
         self,
-        seat: Seat,
+        peer: QuorumPeer,
         disk: Arc<dyn Disk>,
-        port: Option<Port>,
+        port: Option<BoundPort>,
     ) -> Result<ZkServer, StartError> {
         let current = CurrentServer::default();
-        launch::launch(self.config, port, disk, None, Some(Box::new(seat)), current).await
+        launch::launch(self.config, port, disk, None, Some(Box::new(peer)), current).await
     }
 
     /// Starts the server. When this returns, clients can connect.
@@ -169,23 +169,23 @@ impl ZkServerBuilder {
     /// # Cancellation
     /// Safe: if the future is dropped, the server stops as soon as it has started.
     pub async fn start(self) -> Result<ZkServer, StartError> {
-        let shortest = i64::from(self.config.min_timeout_ms());
-        if self.config.ensemble.is_some() && shortest < 2 * i64::from(self.config.tick_ms) {
+        let min_timeout_ms = i64::from(self.config.min_timeout_ms());
+        if self.config.ensemble.is_some() && min_timeout_ms < 2 * i64::from(self.config.tick_ms) {
             tracing::warn!(
                 "minSessionTimeout is less than two ticks: with such a short session, a lock holder \
                  in a partition may overlap with the next holder"
             );
         }
-        let seat = match &self.config.ensemble {
+        let peer = match &self.config.ensemble {
             Some(_) if self.config.data_dir.is_none() => {
                 let reason = "a member needs a data directory: its numbers must not be forgotten";
                 let reason = std::io::Error::new(std::io::ErrorKind::InvalidInput, reason);
                 return Err(StartError::system("be a member of an ensemble")(reason));
             }
-            Some(ensemble) => Some(Box::new(Seat::on_network(
+            Some(ensemble) => Some(Box::new(QuorumPeer::from_config(
                 ensemble,
                 self.tick(),
-                self.config.max_txn(),
+                self.config.max_txn_bytes(),
             )?)),
             None => None,
         };
@@ -194,7 +194,7 @@ impl ZkServerBuilder {
             None,
             self.disk,
             None,
-            seat,
+            peer,
             CurrentServer::default(),
         )
         .await

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use crate::driver::shared::Shared;
 
 /// Bytes a connection holds in each direction.
-const DUPLEX_BYTES: usize = 64 << 10;
+const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
 
 /// The client's end of a connection inside the process. From
 /// [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex).
@@ -32,12 +32,12 @@ impl std::fmt::Debug for InProcessStream {
 impl InProcessStream {
     /// Connects to a server. One that is gone, or refuses, is a stream at its end.
     pub(super) fn open(server: &Weak<Shared>) -> Self {
-        let (stream, theirs) = tokio::io::duplex(DUPLEX_BYTES);
+        let (stream, server_end) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
         if let Some(shared) = server.upgrade()
-            && !shared.faults.refuses()
-            && !shared.halt.token().is_cancelled()
+            && !shared.faults.should_refuse_connection()
+            && !shared.shutdown.token().is_cancelled()
         {
-            shared.alarm.bring(theirs);
+            shared.poll_waker.add_pipe(server_end);
         }
         Self {
             stream,
@@ -45,9 +45,9 @@ impl InProcessStream {
         }
     }
 
-    fn settle(&self) {
+    fn quiesce(&self) {
         if let Some(server) = self.server.upgrade() {
-            server.settle();
+            server.quiesce();
         }
     }
 }
@@ -56,9 +56,9 @@ impl AsyncRead for InProcessStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -69,11 +69,11 @@ impl AsyncWrite for InProcessStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if let Some(server) = self.server.upgrade() {
-            server.follow_time();
+            server.sync_clock();
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if written.is_ready() {
-            self.settle();
+            self.quiesce();
         }
         written
     }
@@ -83,9 +83,9 @@ impl AsyncWrite for InProcessStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let shut = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.settle();
-        shut
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.quiesce();
+        result
     }
 }
 

@@ -7,47 +7,54 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::in_process::CurrentServer;
-use super::prepare::{Prepared, prepare};
+use super::prepare::{PreparedServer, prepare};
 use super::stopped::MemoryState;
 use super::{StartError, ZkServer};
 use crate::config::ServerConfig;
-use crate::driver::settle::hold_time;
+use crate::driver::paused_time::inhibit_auto_advance;
 use crate::driver::shared::Shared;
-use crate::driver::{catch_up, purge, ticker};
-use crate::ensemble::{MemberThreads, Seat};
+use crate::driver::{backlog, purge, ticker};
+use crate::ensemble::{MemberThreads, QuorumPeer};
 use crate::four_letter;
-use crate::net::accept::Port;
+use crate::net::accept::BoundPort;
 use crate::storage::Disk;
 
 /// Starts the thread and waits until it serves.
 pub(super) async fn launch(
     config: ServerConfig,
-    port: Option<Port>,
+    port: Option<BoundPort>,
     disk: Arc<dyn Disk>,
     memory_state: Option<MemoryState>,
-    seat: Option<Box<Seat>>,
+    peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
 ) -> Result<ZkServer, StartError> {
-    let (theirs, place) = (Arc::clone(&disk), seat.clone());
-    let (ready, waits) = oneshot::channel();
-    let (ending, ended) = oneshot::channel();
+    let (thread_disk, thread_peer) = (Arc::clone(&disk), peer.clone());
+    let (ready_tx, ready_rx) = oneshot::channel();
+    let (exit_tx, exit_rx) = oneshot::channel();
     let thread = std::thread::Builder::new()
         .name("zk-server".to_owned())
         .spawn(move || {
-            let _ending: oneshot::Sender<()> = ending;
-            run(config, port, theirs, memory_state, place, ready)
+            let _exit_tx: oneshot::Sender<()> = exit_tx;
+            run(
+                config,
+                port,
+                thread_disk,
+                memory_state,
+                thread_peer,
+                ready_tx,
+            )
         })
         .map_err(StartError::system("start the server's thread"))?;
-    match hold_time(waits).await {
-        Ok(Ok(up)) => {
-            current.set(&up.shared);
+    match inhibit_auto_advance(ready_rx).await {
+        Ok(Ok(started)) => {
+            current.set(&started.shared);
             Ok(ZkServer {
-                shared: Some(up.shared),
-                address: up.address,
+                shared: Some(started.shared),
+                address: started.address,
                 disk,
                 thread: Some(thread),
-                ended: Some(ended),
-                seat,
+                exit_rx: Some(exit_rx),
+                peer,
                 current,
             })
         }
@@ -62,7 +69,7 @@ pub(super) async fn launch(
 
 /// What the thread hands out once it serves. Dropped unseen, it stops the server.
 #[derive(Debug)]
-struct Up {
+struct Started {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
 }
@@ -70,11 +77,11 @@ struct Up {
 /// The server's thread, from start to end.
 fn run(
     config: ServerConfig,
-    port: Option<Port>,
+    port: Option<BoundPort>,
     disk: Arc<dyn Disk>,
     memory_state: Option<MemoryState>,
-    seat: Option<Box<Seat>>,
-    ready: oneshot::Sender<Result<Up, StartError>>,
+    peer: Option<Box<QuorumPeer>>,
+    ready_tx: oneshot::Sender<Result<Started, StartError>>,
 ) -> Option<MemoryState> {
     let prepared = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -82,83 +89,86 @@ fn run(
         .map_err(StartError::system("make a runtime"))
         .and_then(|runtime| {
             Ok((
-                prepare(config, port, disk, memory_state, seat.as_deref(), &runtime)?,
+                prepare(config, port, disk, memory_state, peer.as_deref(), &runtime)?,
                 runtime,
             ))
         });
     let (
-        Prepared {
+        PreparedServer {
             shared,
             address,
             poller,
             secret,
             mut store,
-            member,
+            member_threads,
         },
         runtime,
     ) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
-            let _ = ready.send(Err(error));
+            let _ = ready_tx.send(Err(error));
             return None;
         }
     };
     if let Some(address) = address {
         shared.metrics.set_port(address.port());
     }
-    let up = Up {
+    let started = Started {
         shared: Arc::clone(&shared),
         address,
     };
-    let connections = std::thread::Builder::new()
+    let poller_thread = std::thread::Builder::new()
         .name("zk-net".to_owned())
         .spawn({
             let shared = Arc::clone(&shared);
             move || poller.run(&shared)
         });
-    let connections = match connections {
-        Ok(connections) => connections,
+    let poller_thread = match poller_thread {
+        Ok(poller_thread) => poller_thread,
         Err(reason) => {
-            shared.halt.stop();
+            shared.shutdown.trigger();
             if let Some(store) = &mut store {
                 store.stop(&shared);
             }
-            leave(&shared, member);
+            leave_ensemble(&shared, member_threads);
             let action = "start the thread of the connections";
-            let _ = ready.send(Err(StartError::system(action)(reason)));
+            let _ = ready_tx.send(Err(StartError::system(action)(reason)));
             return None;
         }
     };
-    let stop = shared.halt.token().clone();
+    let shutdown_token = shared.shutdown.token().clone();
     runtime.block_on(async {
         tokio::spawn(ticker::run(Arc::clone(&shared)));
-        tokio::spawn(catch_up::run(Arc::clone(&shared)));
+        tokio::spawn(backlog::run(Arc::clone(&shared)));
         tokio::spawn(four_letter::run(Arc::clone(&shared)));
         if shared.config.purge_interval_hours > 0 {
-            let retain = shared.config.purge_retain;
+            let retain = shared.config.snap_retain_count;
             if let Some(store) = &store {
                 tokio::spawn(purge::run(Arc::clone(&shared), store.purger(retain)));
             }
-            if let Some(member) = &member {
-                tokio::spawn(purge::run(Arc::clone(&shared), member.purger(retain)));
+            if let Some(member_threads) = &member_threads {
+                tokio::spawn(purge::run(
+                    Arc::clone(&shared),
+                    member_threads.purger(retain),
+                ));
             }
         }
-        if ready.send(Ok(up)).is_err() {
-            shared.halt.stop();
+        if ready_tx.send(Ok(started)).is_err() {
+            shared.shutdown.trigger();
         }
-        stop.cancelled().await;
+        shutdown_token.cancelled().await;
     });
     // Nothing is read any more. A panic has ended the server by itself.
-    shared.alarm.ring();
-    let _ = connections.join();
+    shared.poll_waker.wake();
+    let _ = poller_thread.join();
     // What was submitted is made safe and answered while the sockets are still there.
     if let Some(store) = &mut store {
         store.stop(&shared);
     }
-    leave(&shared, member);
-    shared.finish();
+    leave_ensemble(&shared, member_threads);
+    shared.finish_pending();
     drop(runtime);
-    shared.hang_up();
+    shared.drop_all_connections();
     let secret = secret?;
     let locked = Arc::into_inner(shared)?.into_locked()?;
     Some(MemoryState {
@@ -168,11 +178,11 @@ fn run(
 }
 
 /// Ends a member's part in its ensemble.
-fn leave(shared: &Shared, member: Option<MemberThreads>) {
-    if let Some(peers) = &shared.peers {
+fn leave_ensemble(shared: &Shared, member_threads: Option<MemberThreads>) {
+    if let Some(peers) = &shared.quorum {
         peers.leave();
     }
-    if let Some(member) = member {
-        member.join();
+    if let Some(member_threads) = member_threads {
+        member_threads.join();
     }
 }

@@ -27,12 +27,12 @@ use zk_proto::{SessionId, Zxid};
 
 use crate::config::ServerConfig;
 use crate::driver::clock::wall_ms;
-use crate::driver::halt::Failure;
-use crate::driver::settle::hold_time;
+use crate::driver::paused_time::inhibit_auto_advance;
 use crate::driver::shared::Shared;
-use crate::ensemble::Seat;
-use crate::faults::{AfterSwallow, Fault, Requests};
-use crate::net::accept::Port;
+use crate::driver::shutdown::Failure;
+use crate::ensemble::QuorumPeer;
+use crate::faults::{AfterDrop, Fault, RequestFilter};
+use crate::net::accept::BoundPort;
 use crate::pipeline::Engine;
 use crate::storage::Disk;
 pub(crate) use in_process::CurrentServer;
@@ -57,9 +57,9 @@ pub struct ZkServer {
     address: Option<SocketAddr>,
     disk: Arc<dyn Disk>,
     thread: Option<JoinHandle<Option<MemoryState>>>,
-    ended: Option<oneshot::Receiver<()>>,
+    exit_rx: Option<oneshot::Receiver<()>>,
     /// Its place in an ensemble.
-    seat: Option<Box<Seat>>,
+    peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
 }
 
@@ -137,7 +137,7 @@ impl ZkServer {
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionId> {
         let shared = self.shared();
-        shared.settle();
+        shared.quiesce();
         let sessions = shared.sessions();
         let ids = sessions.into_iter().flatten().map(|(id, _)| id);
         ids.collect()
@@ -156,87 +156,88 @@ impl ZkServer {
     /// is closed. Returns false if there is no such session.
     ///
     /// The client learns of it a moment after other clients can have its locks. To test that two clients never work at the same time,
-    /// let the session time out instead, with [`freeze_session`](Self::freeze_session).
+    /// let the session time out instead, with [`pause_session`](Self::pause_session).
     pub fn expire_session(&self, session: SessionId) -> bool {
-        let expired = self.tell(|engine, now| engine.expire_session(session, wall_ms(), now));
-        self.shared().settle();
+        let expired =
+            self.with_engine(|engine, now| engine.expire_session(session, wall_ms(), now));
+        self.shared().quiesce();
         expired.unwrap_or(false)
     }
 
     /// Closes the connection of a session. The session stays alive, and its client can connect again. Returns false if the session has
     /// no connection.
-    pub fn cut_connection(&self, session: SessionId) -> bool {
+    pub fn drop_connection(&self, session: SessionId) -> bool {
         let shared = self.shared();
-        let cut = shared.lock().ok().and_then(|locked| {
-            let link = locked.link(locked.engine.connection_of(session)?)?;
-            link.cut();
+        let dropped = shared.lock().ok().and_then(|locked| {
+            let conn = locked.conn(locked.engine.connection_of(session)?)?;
+            conn.abort();
             Some(())
         });
-        shared.settle();
-        cut.is_some()
+        shared.quiesce();
+        dropped.is_some()
     }
 
-    /// The next request of this kind is carried out, and its reply is not sent. Replies to earlier requests are. [`AfterSwallow`] says
+    /// The next request of this kind is carried out, and its reply is not sent. Replies to earlier requests are. [`AfterDrop`] says
     /// what happens to the connection then.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # use zk_server_lite::{AfterSwallow, Operation, ZkServer};
+    /// # use zk_server_lite::{AfterDrop, Operation, ZkServer};
     /// # let server = ZkServer::start().await?;
-    /// let orders = Operation::Create.below("/orders").succeeded();
-    /// let lost = server.swallow_next_reply(orders, AfterSwallow::Cut);
+    /// let orders = Operation::Create.under("/orders").succeeded();
+    /// let lost = server.drop_next_reply(orders, AfterDrop::Close);
     /// // … the service creates an order …
-    /// assert!(!lost.happened()); // here it did not
+    /// assert!(!lost.triggered()); // here it did not
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// # })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn swallow_next_reply(&self, requests: impl Into<Requests>, after: AfterSwallow) -> Fault {
-        self.shared().swallow_next_reply(requests.into(), after)
+    pub fn drop_next_reply(&self, filter: impl Into<RequestFilter>, after: AfterDrop) -> Fault {
+        self.shared().drop_next_reply(filter.into(), after)
     }
 
-    /// Sends the replies to such requests later, by this time, until the fault is [ended](Fault::end). Whatever else the connection is
+    /// Sends the replies to such requests later, by this time, until the fault is [ended](Fault::clear). Whatever else the connection is
     /// to receive after such a reply waits too.
-    pub fn delay_replies(&self, requests: impl Into<Requests>, delay: Duration) -> Fault {
-        self.shared().delay_replies(requests.into(), delay)
+    pub fn delay_replies(&self, filter: impl Into<RequestFilter>, delay: Duration) -> Fault {
+        self.shared().delay_replies(filter.into(), delay)
     }
 
-    /// Closes every new connection at once, until the fault is [ended](Fault::end). Open connections stay open.
+    /// Closes every new connection at once, until the fault is [ended](Fault::clear). Open connections stay open.
     pub fn refuse_connections(&self) -> Fault {
         self.shared().refuse_connections(None)
     }
 
-    /// Closes every new connection of this session's client, until the fault is [ended](Fault::end). The connection that it has now
-    /// stays open; [`cut_connection`](Self::cut_connection) closes it.
+    /// Closes every new connection of this session's client, until the fault is [ended](Fault::clear). The connection that it has now
+    /// stays open; [`drop_connection`](Self::drop_connection) closes it.
     pub fn refuse_session(&self, session: SessionId) -> Fault {
         self.shared().refuse_connections(Some(session))
     }
 
-    /// Pauses the whole server until [`thaw`](Self::thaw), as the signal SIGSTOP does. Connections stay open, but no request is read or
-    /// answered, and no session expires. Requests that are being handled are finished first; then [`Fault::happened`] is true.
-    pub fn freeze(&self) -> Fault {
-        self.shared().freeze(None)
+    /// Pauses the whole server until [`resume`](Self::resume), as the signal SIGSTOP does. Connections stay open, but no request is read or
+    /// answered, and no session expires. Requests that are being handled are finished first; then [`Fault::triggered`] is true.
+    pub fn pause(&self) -> Fault {
+        self.shared().pause(None)
     }
 
-    /// Cuts one session off until [`thaw`](Self::thaw), as a broken network does: the server reads nothing from this session and sends
+    /// Cuts one session off until [`resume`](Self::resume), as a broken network does: the server reads nothing from this session and sends
     /// nothing to it, on new connections too. All other clients are served. The session expires at the first tick of the server after its
     /// timeout, so up to [a tick](ZkServerBuilder::tick_time) later.
     ///
     /// The fault ends with that session: its client comes back with a new one, which is served. [`network`](Self::network) keeps a client
     /// away for longer.
-    pub fn freeze_session(&self, session: SessionId) -> Fault {
-        self.shared().freeze(Some(session))
+    pub fn pause_session(&self, session: SessionId) -> Fault {
+        self.shared().pause(Some(session))
     }
 
-    /// Ends [`freeze`](Self::freeze) and [`freeze_session`](Self::freeze_session). After `freeze`, no session expires for one more tick,
+    /// Ends [`pause`](Self::pause) and [`pause_session`](Self::pause_session). After `pause`, no session expires for one more tick,
     /// so that waiting pings can be read first.
-    pub fn thaw(&self) {
-        self.shared().thaw();
+    pub fn resume(&self) {
+        self.shared().resume();
     }
 
     /// Ends all faults, those that have not happened yet too.
-    pub fn end_faults(&self) {
-        self.shared().end_all_faults();
+    pub fn clear_faults(&self) {
+        self.shared().clear_all_faults();
     }
 
     /// Waits until the server ends by itself, and says why. It does not return while the server runs.
@@ -245,8 +246,8 @@ impl ZkServer {
     /// Safe: nothing is lost by dropping the future.
     pub async fn failed(&self) -> Option<Failure> {
         let shared = self.shared.as_ref()?;
-        shared.halt.token().cancelled().await;
-        shared.halt.failure()
+        shared.shutdown.token().cancelled().await;
+        shared.shutdown.failure()
     }
 
     /// Stops the server. Requests that it has accepted are finished and stored, connections are closed, and
@@ -255,7 +256,7 @@ impl ZkServer {
     /// # Cancellation
     /// Once called, the server stops, even if the future is dropped.
     pub async fn stop(mut self) -> StoppedServer {
-        self.end(false).await
+        self.shut_down(false).await
     }
 
     /// Ends the server as the signal SIGKILL does: nothing more is stored or sent. A server without a data directory loses its data.
@@ -263,7 +264,7 @@ impl ZkServer {
     /// # Cancellation
     /// Once called, the server ends, even if the future is dropped.
     pub async fn crash(mut self) -> StoppedServer {
-        self.end(true).await
+        self.shut_down(true).await
     }
 
     /// What leads to this server, and to the one that is started after it.
@@ -271,7 +272,7 @@ impl ZkServer {
         self.current.clone()
     }
 
-    async fn end(&mut self, crash: bool) -> StoppedServer {
+    async fn shut_down(&mut self, crash: bool) -> StoppedServer {
         let mut config = ServerConfig::default();
         let mut failure = None;
         if let Some(shared) = self.shared.take() {
@@ -280,15 +281,15 @@ impl ZkServer {
             if crash {
                 shared.faults.set_crashed();
             }
-            failure = shared.halt.failure();
-            let stop = shared.halt.token().clone();
+            failure = shared.shutdown.failure();
+            let shutdown_token = shared.shutdown.token().clone();
             // The thread takes the engine out once nobody shares it any more.
             drop(shared);
-            stop.cancel();
+            shutdown_token.cancel();
         }
-        if let Some(ended) = self.ended.take() {
+        if let Some(exit_rx) = self.exit_rx.take() {
             // The other end is dropped when the thread is done, however it ends.
-            let _ = hold_time(ended).await;
+            let _ = inhibit_auto_advance(exit_rx).await;
         }
         let memory_state = self
             .thread
@@ -297,11 +298,13 @@ impl ZkServer {
             .filter(|_| !crash);
         StoppedServer {
             config,
-            port: self.address.and_then(|address| Port::take(address).ok()),
+            port: self
+                .address
+                .and_then(|address| BoundPort::bind(address).ok()),
             disk: Arc::clone(&self.disk),
             memory_state,
             failure,
-            seat: self.seat.clone(),
+            peer: self.peer.clone(),
             current: self.current.clone(),
         }
     }
@@ -313,8 +316,11 @@ impl ZkServer {
             .expect("a server that was stopped is no value any more")
     }
 
-    fn tell<T>(&self, tell: impl FnOnce(&mut Engine, crate::time::Time) -> T) -> Option<T> {
-        self.shared.as_ref()?.with_engine(tell).ok()
+    fn with_engine<T>(
+        &self,
+        with_engine: impl FnOnce(&mut Engine, crate::time::Time) -> T,
+    ) -> Option<T> {
+        self.shared.as_ref()?.with_engine(with_engine).ok()
     }
 }
 
@@ -322,7 +328,7 @@ impl Drop for ZkServer {
     /// Stops the server and waits for it: the port and the directory are free afterwards.
     fn drop(&mut self) {
         if let Some(shared) = self.shared.take() {
-            shared.halt.stop();
+            shared.shutdown.trigger();
         }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -12,7 +12,7 @@ use super::in_process::{CurrentServer, InProcessStream};
 /// A network of its own for one client, or for several, to the server. A test can break it and repair it. From
 /// [`ZkServer::network`](crate::ZkServer::network).
 ///
-/// Unlike [`freeze_session`](crate::ZkServer::freeze_session), which concerns one session only, this keeps the client away with
+/// Unlike [`pause_session`](crate::ZkServer::pause_session), which concerns one session only, this keeps the client away with
 /// whatever session it comes back.
 ///
 /// ```
@@ -36,14 +36,14 @@ use super::in_process::{CurrentServer, InProcessStream};
 #[derive(Debug, Clone)]
 pub struct Network {
     current: CurrentServer,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<NetworkState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    broken: bool,
+struct NetworkState {
+    is_disconnected: bool,
     /// Who waits for the repair.
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
 impl Network {
@@ -65,33 +65,33 @@ impl Network {
     /// [`reconnect`](Self::reconnect). No connection is closed, so neither side is told. The server ends the client's session when its
     /// timeout is over.
     pub fn disconnect(&self) {
-        self.lock().broken = true;
+        self.lock().is_disconnected = true;
     }
 
     /// Repairs the network. What was sent meanwhile arrives now, on connections that both sides have kept.
     pub fn reconnect(&self) {
         let mut state = self.lock();
-        state.broken = false;
-        let waiting = std::mem::take(&mut state.waiting);
+        state.is_disconnected = false;
+        let wakers = std::mem::take(&mut state.wakers);
         drop(state);
-        waiting.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Ready while the network is whole. Wakes the caller otherwise, once it is again.
-    fn poll_whole(&self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_connected(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
-        if !state.broken {
+        if !state.is_disconnected {
             return Poll::Ready(());
         }
-        let mut waiting = state.waiting.iter();
-        if !waiting.any(|waker| waker.will_wake(cx.waker())) {
-            state.waiting.push(cx.waker().clone());
+        let mut wakers = state.wakers.iter();
+        if !wakers.any(|waker| waker.will_wake(cx.waker())) {
+            state.wakers.push(cx.waker().clone());
         }
         Poll::Pending
     }
 
     /// The lock guards two fields that no panic leaves half changed.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, NetworkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -105,7 +105,7 @@ impl Future for Connecting {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(network) = &*self;
-        network.poll_whole(cx).map(|()| {
+        network.poll_connected(cx).map(|()| {
             Ok(NetworkStream {
                 stream: network.current.connect()?,
                 network: network.clone(),
@@ -125,10 +125,10 @@ impl AsyncRead for NetworkStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_whole(cx));
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        std::task::ready!(self.network.poll_connected(cx));
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -138,17 +138,17 @@ impl AsyncWrite for NetworkStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        std::task::ready!(self.network.poll_whole(cx));
+        std::task::ready!(self.network.poll_connected(cx));
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_whole(cx));
+        std::task::ready!(self.network.poll_connected(cx));
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_whole(cx));
+        std::task::ready!(self.network.poll_connected(cx));
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -9,14 +9,14 @@ use std::time::Instant;
 use super::stopped::MemoryState;
 use crate::Secret;
 use crate::config::ServerConfig;
-use crate::config::literal::absolute;
+use crate::config::suspicious::absolute;
 use crate::driver::clock::Clock;
-use crate::driver::disk::Store;
+use crate::driver::disk::StandaloneStore;
 use crate::driver::journal::{Journal, MemoryJournal};
 use crate::driver::open;
-use crate::driver::shared::{Locked, Shared};
-use crate::ensemble::{MemberThreads, Peers, Seat};
-use crate::net::accept::Port;
+use crate::driver::shared::{LockedState, Shared};
+use crate::ensemble::{MemberThreads, QuorumIo, QuorumPeer};
+use crate::net::accept::BoundPort;
 use crate::net::poller;
 use crate::pipeline::{Database, Engine, EngineConfig};
 use crate::storage::{Disk, random_session_secret};
@@ -34,7 +34,7 @@ pub enum StartError {
         reason: Arc<io::Error>,
     },
     /// The data directory cannot be used: another server uses it, or it is damaged, or it cannot be read or written.
-    #[error("cannot use the data directory: {}", crate::driver::disk::describe(.0))]
+    #[error("cannot use the data directory: {}", crate::driver::disk::error_chain(.0))]
     Storage(crate::storage::StorageError),
     /// The operating system refused a thread or random numbers.
     #[error("cannot {action}: {reason}")]
@@ -64,30 +64,30 @@ impl StartError {
 }
 
 /// Everything a server needs before it serves.
-pub(super) struct Prepared {
+pub(super) struct PreparedServer {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
-    pub(super) poller: poller::Prepared,
+    pub(super) poller: poller::PreparedPoller,
     /// The session secret of a server that has no directory to keep it in.
     pub(super) secret: Option<Secret>,
-    pub(super) store: Option<Store>,
+    pub(super) store: Option<StandaloneStore>,
     /// The threads of a member of an ensemble.
-    pub(super) member: Option<MemberThreads>,
+    pub(super) member_threads: Option<MemberThreads>,
 }
 
 pub(super) fn prepare(
     config: ServerConfig,
-    port: Option<Port>,
+    port: Option<BoundPort>,
     disk: Arc<dyn Disk>,
     memory_state: Option<MemoryState>,
-    seat: Option<&Seat>,
+    peer: Option<&QuorumPeer>,
     runtime: &tokio::runtime::Runtime,
-) -> Result<Prepared, StartError> {
+) -> Result<PreparedServer, StartError> {
     // The port first: a second server on the same port must not touch the directory.
     let listener = config
         .client_address
         .map(|address| {
-            port.map_or_else(|| Port::take(address), Ok)
+            port.map_or_else(|| BoundPort::bind(address), Ok)
                 .and_then(|port| port.listen(config.backlog))
                 .map_err(Arc::new)
                 .map_err(|reason| StartError::Listen { address, reason })
@@ -96,49 +96,50 @@ pub(super) fn prepare(
     let address = listener
         .as_ref()
         .and_then(|listener| listener.local_addr().ok());
-    let (poller, alarm) =
-        poller::Prepared::new(listener).map_err(StartError::system("watch sockets"))?;
+    let (poller, poll_waker) =
+        poller::PreparedPoller::new(listener).map_err(StartError::system("watch sockets"))?;
     let clock = Clock::new();
     // Not from a clock, which may show the same time again: a machine without one, a restored image.
-    let session_start = getrandom::u64().map_err(StartError::system("get randomness"))?;
-    if let (Some(seat), Some(dir)) = (seat, config.data_dir.clone()) {
+    let session_id_seed = getrandom::u64().map_err(StartError::system("get randomness"))?;
+    if let (Some(peer), Some(dir)) = (peer, config.data_dir.clone()) {
         let start = Instant::now();
-        let (store, database, zab) = seat
+        let (store, database, zab) = peer
             .open(Arc::clone(&disk), &dir, &config, clock.now())
             .map_err(StartError::Storage)?;
-        let took = start.elapsed();
-        let settings = EngineConfig {
-            server_id: seat.server_id(),
-            ..config.engine(seat.secret.clone(), session_start)
+        let elapsed = start.elapsed();
+        let engine_config = EngineConfig {
+            server_id: peer.server_id(),
+            ..config.engine_config(peer.secret.clone(), session_id_seed)
         };
-        let engine = Engine::join(settings, database, zab, clock.now());
-        let locked = Locked::new(engine, Box::new(MemoryJournal));
-        let mut shared = Shared::new(locked, alarm, clock, config);
-        shared.metrics.recovery.add(took);
-        let peers = seat.take(Arc::clone(&disk));
-        shared.peers = Some(peers.map_err(StartError::system("open the ports for other members"))?);
+        let engine = Engine::join_quorum(engine_config, database, zab, clock.now());
+        let locked = LockedState::new(engine, Box::new(MemoryJournal));
+        let mut shared = Shared::new(locked, poll_waker, clock, config);
+        shared.metrics.recovery.add(elapsed);
+        let quorum = peer.join(Arc::clone(&disk));
+        shared.quorum =
+            Some(quorum.map_err(StartError::system("open the ports for other members"))?);
         let shared = Arc::new(shared);
         shared.faults.attach_runtime(runtime.handle().clone());
-        let member = Peers::start(&shared, store, disk)
+        let member_threads = QuorumIo::start(&shared, store, disk)
             .map_err(StartError::system("start the threads of a member"))?;
-        return Ok(Prepared {
+        return Ok(PreparedServer {
             shared,
             address,
             poller,
             secret: None,
             store: None,
-            member: Some(member),
+            member_threads: Some(member_threads),
         });
     }
-    let serve = |database, secret, journal: Box<dyn Journal>, config: ServerConfig| {
+    let build_shared = |database, secret, journal: Box<dyn Journal>, config: ServerConfig| {
         let engine = Engine::new(
-            config.engine(Some(secret), session_start),
+            config.engine_config(Some(secret), session_id_seed),
             database,
             clock.now(),
         );
         let shared = Arc::new(Shared::new(
-            Locked::new(engine, journal),
-            alarm,
+            LockedState::new(engine, journal),
+            poll_waker,
             clock,
             config,
         ));
@@ -154,20 +155,20 @@ pub(super) fn prepare(
             "opening the data directory"
         );
         let opened = open::open(&config, &dir, disk).map_err(StartError::Storage)?;
-        let (secret, took) = (opened.secret.clone(), opened.took);
+        let (secret, elapsed) = (opened.secret.clone(), opened.elapsed);
         let (database, journal, mut store, log) = opened.into_parts(&config);
-        let shared = serve(database, secret, journal, config);
-        shared.metrics.recovery.add(took);
+        let shared = build_shared(database, secret, journal, config);
+        shared.metrics.recovery.add(elapsed);
         store
             .start(&shared, log)
             .map_err(StartError::system("start the log thread"))?;
-        return Ok(Prepared {
+        return Ok(PreparedServer {
             shared,
             address,
             poller,
             secret: None,
             store: Some(store),
-            member: None,
+            member_threads: None,
         });
     }
     let (database, secret) = match memory_state {
@@ -177,13 +178,13 @@ pub(super) fn prepare(
             (Database::empty(config.extended_types), secret)
         }
     };
-    let shared = serve(database, secret.clone(), Box::new(MemoryJournal), config);
-    Ok(Prepared {
+    let shared = build_shared(database, secret.clone(), Box::new(MemoryJournal), config);
+    Ok(PreparedServer {
         shared,
         address,
         poller,
         secret: Some(secret),
         store: None,
-        member: None,
+        member_threads: None,
     })
 }

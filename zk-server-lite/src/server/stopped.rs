@@ -7,9 +7,9 @@ use super::in_process::CurrentServer;
 use super::{StartError, ZkServer, launch};
 use crate::Secret;
 use crate::config::ServerConfig;
-use crate::driver::halt::Failure;
-use crate::ensemble::Seat;
-use crate::net::accept::Port;
+use crate::driver::shutdown::Failure;
+use crate::ensemble::QuorumPeer;
+use crate::net::accept::BoundPort;
 use crate::pipeline::Database;
 use crate::storage::Disk;
 
@@ -32,11 +32,11 @@ use crate::storage::Disk;
 pub struct StoppedServer {
     pub(super) config: ServerConfig,
     /// `None` if it had none, or somebody was quicker; a restart tries again.
-    pub(super) port: Option<Port>,
+    pub(super) port: Option<BoundPort>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     pub(super) failure: Option<Failure>,
-    pub(super) seat: Option<Box<Seat>>,
+    pub(super) peer: Option<Box<QuorumPeer>>,
     /// Clients that were connected through it come back to the next server.
     pub(super) current: CurrentServer,
 }
@@ -77,7 +77,7 @@ impl StoppedServer {
             self.port,
             self.disk,
             self.memory_state,
-            self.seat,
+            self.peer,
             self.current,
         )
         .await

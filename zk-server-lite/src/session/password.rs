@@ -18,7 +18,7 @@ pub const LENGTH: usize = 16;
 #[must_use]
 pub fn derive(secret: Option<&Secret>, session: SessionId) -> [u8; LENGTH] {
     let Some(secret) = secret else {
-        return known_to_all(session);
+        return derive_java_compatible(session);
     };
     let mac = Hmac::<Sha1>::new_from_slice(secret.expose());
     let mac = mac.expect("HMAC accepts keys of any length");
@@ -29,36 +29,36 @@ pub fn derive(secret: Option<&Secret>, session: SessionId) -> [u8; LENGTH] {
 }
 
 /// What `java.util.Random` gives for the id and a number that is in Java's source.
-fn known_to_all(session: SessionId) -> [u8; LENGTH] {
+fn derive_java_compatible(session: SessionId) -> [u8; LENGTH] {
     const MULTIPLIER: u64 = 0x5_DEEC_E66D;
     const MASK: u64 = (1 << 48) - 1;
     let mut state = (session.0.cast_unsigned() ^ 0xB341_5C00 ^ MULTIPLIER) & MASK;
     let mut password = [0; LENGTH];
-    for word in password.chunks_exact_mut(4) {
+    for chunk in password.chunks_exact_mut(4) {
         state = state.wrapping_mul(MULTIPLIER).wrapping_add(0xB) & MASK;
         // The upper 32 bits, the last byte first.
-        word.copy_from_slice(&(state >> 16).to_le_bytes()[..4]);
+        chunk.copy_from_slice(&(state >> 16).to_le_bytes()[..4]);
     }
     password
 }
 
-/// Whether `given` is the session's password, in a time that does not depend on where it differs.
+/// Whether `candidate` is the session's password, in a time that does not depend on where it differs.
 #[must_use]
-pub fn verify(secret: Option<&Secret>, session: SessionId, given: &[u8]) -> bool {
-    derive(secret, session)[..].ct_eq(given).to_bool()
+pub fn verify(secret: Option<&Secret>, session: SessionId, candidate: &[u8]) -> bool {
+    derive(secret, session)[..].ct_eq(candidate).to_bool()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const JAVAS: [u8; LENGTH] = [
+    const JAVA_PASSWORD: [u8; LENGTH] = [
         0xf2, 0x2a, 0xcd, 0x4a, 0x97, 0xe6, 0x9d, 0x6d, 0x20, 0xa4, 0x9b, 0xb6, 0x38, 0xea, 0xdb,
         0x38,
     ];
 
     #[test]
-    fn only_the_secret_makes_the_password() {
+    fn verify_requires_matching_secret_session_and_length() {
         let (secret, other) = (Secret::from([1; 32]), Secret::from([2; 32]));
         let password = derive(Some(&secret), SessionId(7));
         assert!(verify(Some(&secret), SessionId(7), &password));
@@ -70,15 +70,19 @@ mod tests {
 
     /// As `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new byte[16])` gives them.
     #[test]
-    fn without_a_secret_it_is_that_of_apache_zookeeper() {
+    fn password_without_secret_matches_apache_zookeeper() {
         let password = derive(None, SessionId(0x1000_0000_0000_0000));
-        assert_eq!(password, JAVAS);
-        assert!(verify(None, SessionId(0x1000_0000_0000_0000), &JAVAS));
+        assert_eq!(password, JAVA_PASSWORD);
+        assert!(verify(
+            None,
+            SessionId(0x1000_0000_0000_0000),
+            &JAVA_PASSWORD
+        ));
     }
 
     /// Sessions survive an upgrade only while this holds. The value is from Python's `hmac`.
     #[test]
-    fn password_is_the_truncated_hmac_sha1_of_the_session_id() {
+    fn password_is_truncated_hmac_sha1_of_session_id() {
         let password = derive(Some(&[1; 32].into()), SessionId(7));
         let expected = 0x4c20_f1b9_4157_c9ee_c4ce_ef8e_638e_2920_u128;
         assert_eq!(password, expected.to_be_bytes());

@@ -3,7 +3,7 @@
 //! Sessions expire at ticks only: at the first tick after their timeout is over (client-protocol, 9.1). So sessions that
 //! expire at the same tick are kept together, in a *bucket*.
 //!
-//! [`SessionTracker::look`] decides which sessions have expired, all at once. From then on, nothing saves them.
+//! [`SessionTracker::scan`] decides which sessions have expired, all at once. From then on, nothing saves them.
 //! [`SessionTracker::expire_next`] then returns them one by one, because ending a session takes time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,14 +24,14 @@ struct Session {
     /// Whether it is being ended. Nothing saves it any more.
     closing: bool,
     /// Whether it got one more tick because the server was late, and its client has not been heard since.
-    spared: bool,
+    grace_granted: bool,
 }
 
 impl Session {
-    /// Whether it has expired or is being ended. `looked` is the time of the last look.
-    fn is_ending(&self, looked: Time, tick: Duration) -> bool {
-        let over = self.deadline <= looked;
-        self.closing || over && (self.spared || looked.since(self.deadline) <= tick)
+    /// Whether it has expired or is being ended. `last_scan` is the time of the last look.
+    fn is_closing_or_expired(&self, last_scan: Time, tick: Duration) -> bool {
+        let is_overdue = self.deadline <= last_scan;
+        self.closing || is_overdue && (self.grace_granted || last_scan.since(self.deadline) <= tick)
     }
 }
 
@@ -43,21 +43,21 @@ pub struct SessionTracker {
     /// The buckets: sessions by the tick at which they expire. Sessions that are being ended are in none.
     buckets: BTreeMap<Time, BTreeSet<SessionId>>,
     /// The time of the last look. Sessions with a deadline up to then have expired.
-    looked: Time,
+    last_scan: Time,
 }
 
 /// What becomes of a session whose deadline is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
     /// It ends, and is marked so.
-    Ended(SessionId),
+    Expired(SessionId),
     /// It got one more tick, since it was the server that was late.
-    Spared(SessionId),
+    Extended(SessionId),
 }
 
 /// The answer to a sign of life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Touch {
+pub enum TouchOutcome {
     /// The session lives on.
     Alive,
     /// The session is being closed.
@@ -74,11 +74,11 @@ impl SessionTracker {
             tick: tick.max(Duration::from_millis(1)),
             sessions: BTreeMap::new(),
             buckets: BTreeMap::new(),
-            looked: Time::default(),
+            last_scan: Time::default(),
         }
     }
 
-    fn bucket(&self, now: Time, timeout_ms: i32) -> Time {
+    fn deadline_for(&self, now: Time, timeout_ms: i32) -> Time {
         let tick = self.tick.as_millis() as u64;
         let end = now.as_millis() + u64::from(timeout_ms.max(0).unsigned_abs());
         Time::from_millis(end / tick * tick + tick)
@@ -86,38 +86,38 @@ impl SessionTracker {
 
     /// Adds a session. If it is known, it gets the new timeout, from now on.
     pub fn add(&mut self, id: SessionId, timeout_ms: i32, now: Time) {
-        let deadline = self.bucket(now, timeout_ms);
+        let deadline = self.deadline_for(now, timeout_ms);
         let session = Session {
             timeout_ms,
             deadline,
             closing: false,
-            spared: false,
+            grace_granted: false,
         };
         if let Some(old) = self.sessions.insert(id, session) {
-            self.leave(id, old);
+            self.remove_from_bucket(id, old);
         }
         self.buckets.entry(deadline).or_default().insert(id);
     }
 
     /// A client was heard: its session expires one timeout from now.
-    pub fn touch(&mut self, id: SessionId, timeout_ms: i32, now: Time) -> Touch {
-        let deadline = self.bucket(now, timeout_ms);
-        let (looked, tick) = (self.looked, self.tick);
+    pub fn touch(&mut self, id: SessionId, timeout_ms: i32, now: Time) -> TouchOutcome {
+        let deadline = self.deadline_for(now, timeout_ms);
+        let (last_scan, tick) = (self.last_scan, self.tick);
         let Some(session) = self.sessions.get_mut(&id) else {
-            return Touch::Unknown;
+            return TouchOutcome::Unknown;
         };
-        if session.is_ending(looked, tick) {
-            return Touch::Closing;
+        if session.is_closing_or_expired(last_scan, tick) {
+            return TouchOutcome::Closing;
         }
         session.timeout_ms = timeout_ms;
-        session.spared = false;
+        session.grace_granted = false;
         if deadline != session.deadline {
             let old = *session;
             session.deadline = deadline;
-            self.leave(id, old);
+            self.remove_from_bucket(id, old);
             self.buckets.entry(deadline).or_default().insert(id);
         }
-        Touch::Alive
+        TouchOutcome::Alive
     }
 
     /// Like [`touch`](Self::touch), with the session's current timeout.
@@ -138,14 +138,14 @@ impl SessionTracker {
         };
         let old = *session;
         session.closing = true;
-        self.leave(id, old);
+        self.remove_from_bucket(id, old);
         true
     }
 
     /// Forgets a session whose end was applied.
     pub fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.remove(&id) {
-            self.leave(id, session);
+            self.remove_from_bucket(id, session);
         }
     }
 
@@ -153,9 +153,9 @@ impl SessionTracker {
     ///
     /// If a session has been overdue for more than a tick, the server was late, and a ping may wait in a socket. Such a
     /// session gets one more tick, once.
-    pub fn look(&mut self, now: Time) {
+    pub fn scan(&mut self, now: Time) {
         if !self.has_expired() {
-            self.looked = now;
+            self.last_scan = now;
         }
     }
 
@@ -163,15 +163,15 @@ impl SessionTracker {
     #[must_use]
     pub fn has_expired(&self) -> bool {
         let first = self.buckets.keys().next();
-        first.is_some_and(|deadline| *deadline <= self.looked)
+        first.is_some_and(|deadline| *deadline <= self.last_scan)
     }
 
     /// Takes out the next session that the last look found to be over.
     pub fn expire_next(&mut self, now: Time) -> Option<Expiry> {
-        let (looked, tick) = (self.looked, self.tick);
-        let more = self.bucket(now, 0);
+        let (last_scan, tick) = (self.last_scan, self.tick);
+        let grace_deadline = self.deadline_for(now, 0);
         let mut bucket = self.buckets.first_entry()?;
-        if *bucket.key() > looked {
+        if *bucket.key() > last_scan {
             return None;
         }
         let id = bucket.get_mut().pop_first()?;
@@ -180,21 +180,21 @@ impl SessionTracker {
         }
         // Whoever is in a bucket is known.
         let session = self.sessions.get_mut(&id)?;
-        if session.is_ending(looked, tick) {
+        if session.is_closing_or_expired(last_scan, tick) {
             session.closing = true;
-            return Some(Expiry::Ended(id));
+            return Some(Expiry::Expired(id));
         }
-        session.spared = true;
-        session.deadline = more;
-        self.buckets.entry(more).or_default().insert(id);
-        Some(Expiry::Spared(id))
+        session.grace_granted = true;
+        session.deadline = grace_deadline;
+        self.buckets.entry(grace_deadline).or_default().insert(id);
+        Some(Expiry::Extended(id))
     }
 
     /// When to look again.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        let ahead = (Excluded(self.looked), Unbounded);
-        self.buckets.range(ahead).next().map(|(time, _)| *time)
+        let upcoming = (Excluded(self.last_scan), Unbounded);
+        self.buckets.range(upcoming).next().map(|(time, _)| *time)
     }
 
     /// Whether a session is known and not ending.
@@ -202,7 +202,7 @@ impl SessionTracker {
     pub fn is_alive(&self, id: SessionId) -> bool {
         self.sessions
             .get(&id)
-            .is_some_and(|session| !session.is_ending(self.looked, self.tick))
+            .is_some_and(|session| !session.is_closing_or_expired(self.last_scan, self.tick))
     }
 
     /// Whether a session is known, ending or not.
@@ -244,15 +244,15 @@ impl SessionTracker {
     }
 
     /// Takes a session out of its bucket. Each session is in one, except those that are being ended.
-    fn leave(&mut self, id: SessionId, session: Session) {
-        let mut left = false;
+    fn remove_from_bucket(&mut self, id: SessionId, session: Session) {
+        let mut removed = false;
         if let Some(bucket) = self.buckets.get_mut(&session.deadline) {
-            left = bucket.remove(&id);
+            removed = bucket.remove(&id);
             if bucket.is_empty() {
                 self.buckets.remove(&session.deadline);
             }
         }
-        debug_assert_eq!(left, !session.closing, "session {id}");
+        debug_assert_eq!(removed, !session.closing, "session {id}");
     }
 }
 
@@ -262,57 +262,60 @@ mod tests {
 
     /// All that are over at `now`.
     fn expired(tracker: &mut SessionTracker, now: Time) -> Vec<SessionId> {
-        tracker.look(now);
-        let taken = std::iter::from_fn(|| tracker.expire_next(now));
-        let ended = |expiry| match expiry {
-            Expiry::Ended(id) => Some(id),
-            Expiry::Spared(_) => None,
+        tracker.scan(now);
+        let expiries = std::iter::from_fn(|| tracker.expire_next(now));
+        let expired_id = |expiry| match expiry {
+            Expiry::Expired(id) => Some(id),
+            Expiry::Extended(_) => None,
         };
-        taken.filter_map(ended).collect()
+        expiries.filter_map(expired_id).collect()
     }
 
     #[test]
-    fn sessions_end_between_their_timeout_and_a_tick_later() {
+    fn session_expires_within_one_tick_after_timeout() {
         for start in 0..4000 {
             let mut tracker = SessionTracker::new(Duration::from_millis(2000));
             tracker.add(SessionId(1), 1000, Time::from_millis(start));
-            let end = tracker.next_deadline().unwrap();
-            let after = end.as_millis() - start;
-            assert!(after > 1000 && after <= 3000, "{after}");
-            assert!(expired(&mut tracker, Time::from_millis(end.as_millis() - 1)).is_empty());
-            assert_eq!(expired(&mut tracker, end), [SessionId(1)]);
-            assert_eq!(tracker.touch(SessionId(1), 1000, end), Touch::Closing);
+            let deadline = tracker.next_deadline().unwrap();
+            let elapsed_ms = deadline.as_millis() - start;
+            assert!(elapsed_ms > 1000 && elapsed_ms <= 3000, "{elapsed_ms}");
+            assert!(expired(&mut tracker, Time::from_millis(deadline.as_millis() - 1)).is_empty());
+            assert_eq!(expired(&mut tracker, deadline), [SessionId(1)]);
+            assert_eq!(
+                tracker.touch(SessionId(1), 1000, deadline),
+                TouchOutcome::Closing
+            );
         }
     }
 
     #[test]
-    fn a_touch_moves_the_end_and_a_closing_session_cannot_be_saved() {
+    fn touch_extends_deadline_and_closing_session_never_expires() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         tracker.add(SessionId(1), 1000, Time::from_millis(0));
         assert_eq!(
             tracker.touch(SessionId(1), 1000, Time::from_millis(500)),
-            Touch::Alive
+            TouchOutcome::Alive
         );
         assert!(expired(&mut tracker, Time::from_millis(1500)).is_empty());
         assert!(tracker.mark_closing(SessionId(1)) && !tracker.mark_closing(SessionId(1)));
         assert!(expired(&mut tracker, Time::from_millis(9000)).is_empty());
         assert_eq!(
             tracker.touch(SessionId(2), 1, Time::from_millis(0)),
-            Touch::Unknown
+            TouchOutcome::Unknown
         );
         tracker.remove(SessionId(1));
         assert!(tracker.is_empty() && tracker.next_deadline().is_none());
     }
 
     #[test]
-    fn a_server_that_slept_reads_its_sockets_before_it_ends_sessions() {
+    fn stalled_server_grants_one_grace_tick_before_expiry() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         for id in [1, 2] {
             tracker.add(SessionId(id), 1000, Time::from_millis(0));
         }
         let late = Time::from_millis(60_000);
         assert_eq!(expired(&mut tracker, late), []);
-        assert_eq!(tracker.touch(SessionId(2), 1000, late), Touch::Alive);
+        assert_eq!(tracker.touch(SessionId(2), 1000, late), TouchOutcome::Alive);
         // Once only: a server that is always late still ends sessions.
         assert_eq!(
             expired(&mut tracker, Time::from_millis(60_700)),
@@ -322,24 +325,30 @@ mod tests {
     }
 
     #[test]
-    fn who_was_found_to_be_over_is_not_saved_by_having_to_wait() {
+    fn expiry_is_final_once_scanned_even_if_processing_is_delayed() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         let (due, later) = (Time::from_millis(1100), Time::from_millis(1150));
         for id in 1..=3 {
             tracker.add(SessionId(id), 1000, Time::from_millis(0));
         }
         assert!(tracker.is_alive(SessionId(3)));
-        tracker.look(due);
-        assert_eq!(tracker.expire_next(due), Some(Expiry::Ended(SessionId(1))));
-        assert_eq!(tracker.touch(SessionId(3), 1000, later), Touch::Closing);
+        tracker.scan(due);
+        assert_eq!(
+            tracker.expire_next(due),
+            Some(Expiry::Expired(SessionId(1)))
+        );
+        assert_eq!(
+            tracker.touch(SessionId(3), 1000, later),
+            TouchOutcome::Closing
+        );
         assert!(!tracker.is_alive(SessionId(3)) && tracker.next_deadline().is_none());
         // It may still close itself, and is not taken out twice then.
         assert!(tracker.mark_closing(SessionId(2)));
         // However long that takes, it is no later look that finds the server late.
         let much_later = Time::from_millis(60_000);
-        tracker.look(much_later);
+        tracker.scan(much_later);
         let last = tracker.expire_next(much_later);
-        assert_eq!(last, Some(Expiry::Ended(SessionId(3))));
+        assert_eq!(last, Some(Expiry::Expired(SessionId(3))));
         assert!(!tracker.has_expired() && tracker.expire_next(much_later).is_none());
     }
 }

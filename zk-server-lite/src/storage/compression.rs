@@ -76,16 +76,16 @@ impl Read for FileReader {
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
     offset: u64,
-    forced: u64,
+    fsynced_offset: u64,
 }
 
 impl Write for FileWriter {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.file.write_at(buf, self.offset)?;
         self.offset += buf.len() as u64;
-        if self.offset - self.forced >= STEP {
+        if self.offset - self.fsynced_offset >= FSYNC_INTERVAL_BYTES {
             self.file.sync()?;
-            self.forced = self.offset;
+            self.fsynced_offset = self.offset;
         }
         Ok(buf.len())
     }
@@ -96,24 +96,27 @@ impl Write for FileWriter {
 }
 
 /// Bytes gathered before they are written.
-const WRITE_BUFFER: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// So many bytes are forced as soon as they are written. A buffer is written when the next piece does not fit, so most are not
 /// quite full.
-const STEP: u64 = WRITE_BUFFER as u64 / 2;
+const FSYNC_INTERVAL_BYTES: u64 = WRITE_BUFFER_BYTES as u64 / 2;
 /// Bytes read of a packed file at a time.
-const READ_BUFFER: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// The unpacked bytes of a file.
-pub(crate) fn unpack(file: Arc<dyn DiskFile>, compression: Compression) -> Box<dyn Read + Send> {
+pub(crate) fn decompressing_reader(
+    file: Arc<dyn DiskFile>,
+    compression: Compression,
+) -> Box<dyn Read + Send> {
     let reader = FileReader { file, offset: 0 };
     match compression {
         Compression::None => Box::new(reader),
         Compression::Gzip => Box::new(MultiGzDecoder::new(BufReader::with_capacity(
-            READ_BUFFER,
+            READ_BUFFER_BYTES,
             reader,
         ))),
         Compression::Snappy => Box::new(SnappyReader::new(BufReader::with_capacity(
-            READ_BUFFER,
+            READ_BUFFER_BYTES,
             reader,
         ))),
     }
@@ -121,20 +124,20 @@ pub(crate) fn unpack(file: Arc<dyn DiskFile>, compression: Compression) -> Box<d
 
 /// A file that packs what is written to it.
 #[derive(Debug)]
-pub(crate) enum Pack {
+pub(crate) enum CompressingWriter {
     Plain(BufWriter<FileWriter>),
     Gzip(Box<GzEncoder<BufWriter<FileWriter>>>),
     Snappy(Box<SnappyWriter<BufWriter<FileWriter>>>),
 }
 
-impl Pack {
+impl CompressingWriter {
     pub(crate) fn new(file: Arc<dyn DiskFile>, compression: Compression) -> Self {
         let writer = FileWriter {
             file,
             offset: 0,
-            forced: 0,
+            fsynced_offset: 0,
         };
-        let writer = BufWriter::with_capacity(WRITE_BUFFER, writer);
+        let writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, writer);
         match compression {
             Compression::None => Self::Plain(writer),
             Compression::Gzip => Self::Gzip(Box::new(GzEncoder::new(
@@ -149,7 +152,7 @@ impl Pack {
         match self {
             Self::Plain(writer) => writer.write_all(bytes),
             Self::Gzip(writer) => writer.write_all(bytes),
-            Self::Snappy(writer) => writer.put(bytes),
+            Self::Snappy(writer) => writer.write_all(bytes),
         }
     }
 
@@ -166,15 +169,15 @@ impl Pack {
 /// Magic, version 1, compatible with version 1.
 const SNAPPY_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 /// Unpacked bytes per chunk, as snappy-java writes them.
-const SNAPPY_CHUNK: usize = 32 << 10;
+const SNAPPY_CHUNK_BYTES: usize = 32 << 10;
 /// Unpacked bytes per chunk that we accept: snappy-java's block size can be configured.
-const SNAPPY_CHUNK_MAX: usize = 8 << 20;
+const MAX_SNAPPY_CHUNK_BYTES: usize = 8 << 20;
 
 /// Reads snappy-java's stream.
 struct SnappyReader<R> {
     inner: R,
     started: bool,
-    packed: Vec<u8>,
+    compressed: Vec<u8>,
     chunk: Vec<u8>,
     position: usize,
 }
@@ -184,19 +187,19 @@ impl<R: Read> SnappyReader<R> {
         Self {
             inner,
             started: false,
-            packed: Vec::new(),
+            compressed: Vec::new(),
             chunk: Vec::new(),
             position: 0,
         }
     }
 
     /// Unpacks the next chunk; false at the end of the stream.
-    fn advance(&mut self) -> io::Result<bool> {
+    fn read_chunk(&mut self) -> io::Result<bool> {
         if !self.started {
             let mut header = [0; SNAPPY_HEADER.len()];
             self.inner.read_exact(&mut header)?;
             if header[..8] != SNAPPY_HEADER[..8] {
-                return Err(invalid("not a snappy-java stream"));
+                return Err(invalid_data("not a snappy-java stream"));
             }
             self.started = true;
         }
@@ -206,27 +209,27 @@ impl<R: Read> SnappyReader<R> {
             _ => self.inner.read_exact(&mut length[1..])?,
         }
         let length = u64::from(u32::from_be_bytes(length));
-        if length > snap::raw::max_compress_len(SNAPPY_CHUNK_MAX) as u64 {
-            return Err(invalid("a chunk is too long"));
+        if length > snap::raw::max_compress_len(MAX_SNAPPY_CHUNK_BYTES) as u64 {
+            return Err(invalid_data("a chunk is too long"));
         }
-        self.packed.clear();
+        self.compressed.clear();
         // Grows as bytes come, whatever the length says.
         if (&mut self.inner)
             .take(length)
-            .read_to_end(&mut self.packed)? as u64
+            .read_to_end(&mut self.compressed)? as u64
             != length
         {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let unpacked =
-            snap::raw::decompress_len(&self.packed).map_err(|error| invalid(&error.to_string()))?;
-        if unpacked > SNAPPY_CHUNK_MAX {
-            return Err(invalid("a chunk unpacks to too much"));
+        let decompressed_len = snap::raw::decompress_len(&self.compressed)
+            .map_err(|error| invalid_data(&error.to_string()))?;
+        if decompressed_len > MAX_SNAPPY_CHUNK_BYTES {
+            return Err(invalid_data("a chunk unpacks to too much"));
         }
-        self.chunk.resize(unpacked, 0);
+        self.chunk.resize(decompressed_len, 0);
         snap::raw::Decoder::new()
-            .decompress(&self.packed, &mut self.chunk)
-            .map_err(|error| invalid(&error.to_string()))?;
+            .decompress(&self.compressed, &mut self.chunk)
+            .map_err(|error| invalid_data(&error.to_string()))?;
         self.position = 0;
         Ok(true)
     }
@@ -235,7 +238,7 @@ impl<R: Read> SnappyReader<R> {
 impl<R: Read> Read for SnappyReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.position == self.chunk.len() {
-            if !self.advance()? {
+            if !self.read_chunk()? {
                 return Ok(0);
             }
         }
@@ -246,8 +249,8 @@ impl<R: Read> Read for SnappyReader<R> {
     }
 }
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+fn invalid_data(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
 /// Writes snappy-java's stream.
@@ -256,7 +259,7 @@ pub(crate) struct SnappyWriter<W> {
     inner: W,
     started: bool,
     chunk: Vec<u8>,
-    packed: Vec<u8>,
+    compressed: Vec<u8>,
 }
 
 impl<W: Write> SnappyWriter<W> {
@@ -264,41 +267,42 @@ impl<W: Write> SnappyWriter<W> {
         Self {
             inner,
             started: false,
-            chunk: Vec::with_capacity(SNAPPY_CHUNK),
-            packed: vec![0; snap::raw::max_compress_len(SNAPPY_CHUNK)],
+            chunk: Vec::with_capacity(SNAPPY_CHUNK_BYTES),
+            compressed: vec![0; snap::raw::max_compress_len(SNAPPY_CHUNK_BYTES)],
         }
     }
 
-    fn put(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(SNAPPY_CHUNK - self.chunk.len()));
-            self.chunk.extend_from_slice(now);
-            bytes = later;
-            if self.chunk.len() == SNAPPY_CHUNK {
-                self.put_chunk()?;
+            let (head, rest) =
+                bytes.split_at(bytes.len().min(SNAPPY_CHUNK_BYTES - self.chunk.len()));
+            self.chunk.extend_from_slice(head);
+            bytes = rest;
+            if self.chunk.len() == SNAPPY_CHUNK_BYTES {
+                self.write_chunk()?;
             }
         }
         Ok(())
     }
 
-    fn put_chunk(&mut self) -> io::Result<()> {
+    fn write_chunk(&mut self) -> io::Result<()> {
         if !self.started {
             self.inner.write_all(&SNAPPY_HEADER)?;
             self.started = true;
         }
         let length = snap::raw::Encoder::new()
-            .compress(&self.chunk, &mut self.packed)
+            .compress(&self.chunk, &mut self.compressed)
             .map_err(io::Error::other)?;
-        let announced = u32::try_from(length).map_err(io::Error::other)?;
-        self.inner.write_all(&announced.to_be_bytes())?;
-        self.inner.write_all(&self.packed[..length])?;
+        let length_prefix = u32::try_from(length).map_err(io::Error::other)?;
+        self.inner.write_all(&length_prefix.to_be_bytes())?;
+        self.inner.write_all(&self.compressed[..length])?;
         self.chunk.clear();
         Ok(())
     }
 
     fn finish(mut self) -> io::Result<()> {
         if !self.chunk.is_empty() || !self.started {
-            self.put_chunk()?;
+            self.write_chunk()?;
         }
         self.inner.flush()
     }
@@ -313,16 +317,20 @@ mod tests {
     use crate::storage::memory::MemoryDisk;
 
     #[test]
-    fn a_long_file_is_forced_a_megabyte_at_a_time() {
+    fn large_file_is_fsynced_once_per_megabyte() {
         let disk = MemoryDisk::new();
         disk.create_dir(Path::new("/d")).unwrap();
         let file = disk.create(Path::new("/d/f")).unwrap();
-        let mut pack = Pack::new(file, Compression::None);
-        for (pieces, forces) in [(4, 0..=0), (60, 7..=9)] {
-            for _ in 0..pieces {
-                pack.write_all(&[7; 128 << 10]).unwrap();
+        let mut writer = CompressingWriter::new(file, Compression::None);
+        for (chunks, expected_fsyncs) in [(4, 0..=0), (60, 7..=9)] {
+            for _ in 0..chunks {
+                writer.write_all(&[7; 128 << 10]).unwrap();
             }
-            assert!(forces.contains(&disk.syncs()), "{}", disk.syncs());
+            assert!(
+                expected_fsyncs.contains(&disk.sync_count()),
+                "{}",
+                disk.sync_count()
+            );
         }
     }
 }

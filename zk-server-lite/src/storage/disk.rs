@@ -162,7 +162,7 @@ impl DiskFile for RealFile {
         loop {
             match self.0.read_at(buf, offset) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -193,7 +193,7 @@ pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io:
 }
 
 /// The whole of a small file, at most `limit` bytes of it.
-pub(crate) fn read_small(disk: &dyn Disk, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+pub(crate) fn read_small_file(disk: &dyn Disk, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let file = disk.open(path, false)?;
     let mut bytes = vec![0; limit];
     let filled = read_full(&*file, &mut bytes, 0)?;
@@ -202,16 +202,16 @@ pub(crate) fn read_small(disk: &dyn Disk, path: &Path, limit: usize) -> io::Resu
 }
 
 /// Replaces a small file as one step: a crash leaves the old content or the new.
-pub(crate) fn replace_small(
+pub(crate) fn write_atomically(
     disk: &dyn Disk,
     path: &Path,
-    temporary: &Path,
+    temp_path: &Path,
     content: &[u8],
 ) -> io::Result<()> {
-    let file = disk.create(temporary)?;
+    let file = disk.create(temp_path)?;
     file.write_at(content, 0)?;
     file.sync()?;
     drop(file);
-    disk.rename(temporary, path)?;
+    disk.rename(temp_path, path)?;
     disk.sync_dir(path.parent().unwrap_or_else(|| Path::new(".")))
 }

@@ -13,55 +13,58 @@ use zk_proto::Zxid;
 use super::disk::{self, Disk};
 use super::error::StorageError;
 
-const ACCEPTED: &str = "acceptedEpoch";
-const CURRENT: &str = "currentEpoch";
+const ACCEPTED_EPOCH_FILE: &str = "acceptedEpoch";
+const CURRENT_EPOCH_FILE: &str = "currentEpoch";
 
 /// The epoch files of a server.
 #[derive(Debug)]
-pub struct Epochs {
+pub struct EpochFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     accepted: u32,
     current: u32,
 }
 
-impl Epochs {
+impl EpochFiles {
     /// Reads the files of `dir` (the `version-2` folder with the snapshots) and checks them against the last transaction
     /// that was recovered. A missing file is made from that transaction's epoch.
     ///
     /// # Errors
     /// When a file cannot be read or made or holds no number; when the history has an epoch above the current one, or the
     /// current epoch is above the accepted one.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, last: Zxid) -> Result<Self, StorageError> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, last_zxid: Zxid) -> Result<Self, StorageError> {
         let mut epochs = Self {
             disk,
             dir: dir.to_owned(),
             accepted: 0,
             current: 0,
         };
-        let of_history = last.epoch();
-        epochs.current = match epochs.read(CURRENT)? {
+        let log_epoch = last_zxid.epoch();
+        epochs.current = match epochs.read(CURRENT_EPOCH_FILE)? {
             Some(epoch) => epoch,
-            None => epochs.write(CURRENT, of_history)?,
+            None => epochs.write(CURRENT_EPOCH_FILE, log_epoch)?,
         };
-        if of_history > epochs.current {
+        if log_epoch > epochs.current {
             // A crash after a new leader's snapshot was taken, before its epoch was renamed into place.
-            match epochs.read(&temporary(CURRENT))? {
-                Some(epoch) if epoch >= of_history => epochs.adopt_current(epoch)?,
+            match epochs.read(&temp_name(CURRENT_EPOCH_FILE))? {
+                Some(epoch) if epoch >= log_epoch => epochs.commit_current(epoch)?,
                 _ => {
-                    return Err(epochs.order(
-                        (CURRENT, epochs.current),
-                        ("the epoch of the log", of_history),
+                    return Err(epochs.order_error(
+                        (CURRENT_EPOCH_FILE, epochs.current),
+                        ("the epoch of the log", log_epoch),
                     ));
                 }
             }
         }
-        epochs.accepted = match epochs.read(ACCEPTED)? {
+        epochs.accepted = match epochs.read(ACCEPTED_EPOCH_FILE)? {
             Some(epoch) => epoch,
-            None => epochs.write(ACCEPTED, of_history)?,
+            None => epochs.write(ACCEPTED_EPOCH_FILE, log_epoch)?,
         };
         if epochs.accepted < epochs.current {
-            return Err(epochs.order((ACCEPTED, epochs.accepted), (CURRENT, epochs.current)));
+            return Err(epochs.order_error(
+                (ACCEPTED_EPOCH_FILE, epochs.accepted),
+                (CURRENT_EPOCH_FILE, epochs.current),
+            ));
         }
         Ok(epochs)
     }
@@ -83,7 +86,7 @@ impl Epochs {
     /// # Errors
     /// When it is not durable; the promise must then not be given.
     pub fn set_accepted(&mut self, epoch: u32) -> Result<(), StorageError> {
-        self.accepted = self.write(ACCEPTED, epoch)?;
+        self.accepted = self.write(ACCEPTED_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
@@ -92,17 +95,17 @@ impl Epochs {
     /// # Errors
     /// When it is not durable; it must then not be acknowledged.
     pub fn set_current(&mut self, epoch: u32) -> Result<(), StorageError> {
-        self.current = self.write(CURRENT, epoch)?;
+        self.current = self.write(CURRENT_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
     /// Notes a new current epoch for the case that a crash comes after a snapshot of it has its name, and before
-    /// [`adopt_current`](Self::adopt_current).
+    /// [`commit_current`](Self::commit_current).
     ///
     /// # Errors
     /// When it is not durable; the snapshot must then not be finished.
-    pub fn announce_current(&self, epoch: u32) -> Result<(), StorageError> {
-        let path = self.dir.join(temporary(CURRENT));
+    pub fn stage_current(&self, epoch: u32) -> Result<(), StorageError> {
+        let path = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let write = || {
             let file = self.disk.create(&path)?;
             file.write_at(epoch.to_string().as_bytes(), 0)?;
@@ -112,26 +115,27 @@ impl Epochs {
         write().map_err(StorageError::io("write", &path))
     }
 
-    /// Makes the epoch that was [announced](Self::announce_current) the current one. Its file gets another name, and is not written again: a crash
+    /// Makes the epoch that was [announced](Self::stage_current) the current one. Its file gets another name, and is not written again: a crash
     /// in the middle of that would leave neither the old epoch nor the new one.
     ///
     /// # Errors
     /// When it is not durable; it must then not be acknowledged.
-    pub fn adopt_current(&mut self, epoch: u32) -> Result<(), StorageError> {
-        let announced = self.dir.join(temporary(CURRENT));
+    pub fn commit_current(&mut self, epoch: u32) -> Result<(), StorageError> {
+        let staged = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let rename = || {
-            self.disk.open(&announced, true)?.sync()?;
-            self.disk.rename(&announced, &self.dir.join(CURRENT))?;
+            self.disk.open(&staged, true)?.sync()?;
+            self.disk
+                .rename(&staged, &self.dir.join(CURRENT_EPOCH_FILE))?;
             self.disk.sync_dir(&self.dir)
         };
-        rename().map_err(StorageError::io("rename", &announced))?;
+        rename().map_err(StorageError::io("rename", &staged))?;
         self.current = epoch;
         Ok(())
     }
 
     fn read(&self, name: &str) -> Result<Option<u32>, StorageError> {
         let path = self.dir.join(name);
-        match disk::read_small(&*self.disk, &path, 64) {
+        match disk::read_small_file(&*self.disk, &path, 64) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(StorageError::io("read", &path)(error)),
             Ok(bytes) => std::str::from_utf8(&bytes)
@@ -149,17 +153,21 @@ impl Epochs {
     fn write(&self, name: &'static str, epoch: u32) -> Result<u32, StorageError> {
         let path = self.dir.join(name);
         let content = epoch.to_string();
-        disk::replace_small(
+        disk::write_atomically(
             &*self.disk,
             &path,
-            &self.dir.join(temporary(name)),
+            &self.dir.join(temp_name(name)),
             content.as_bytes(),
         )
         .map_err(StorageError::io("write", &path))?;
         Ok(epoch)
     }
 
-    fn order(&self, smaller: (&'static str, u32), larger: (&'static str, u32)) -> StorageError {
+    fn order_error(
+        &self,
+        smaller: (&'static str, u32),
+        larger: (&'static str, u32),
+    ) -> StorageError {
         StorageError::EpochOrder {
             dir: self.dir.clone(),
             smaller_name: smaller.0,
@@ -170,6 +178,6 @@ impl Epochs {
     }
 }
 
-fn temporary(name: &str) -> String {
+fn temp_name(name: &str) -> String {
     format!("{name}.tmp")
 }

@@ -22,21 +22,21 @@ pub enum StorageError {
     },
     /// A file is damaged, and no crash explains it. The server does not start, because it would lose data by skipping the
     /// damage.
-    #[error("{} is damaged at byte {offset}: {damage}", file.display())]
-    Damaged {
+    #[error("{} is damaged at byte {offset}: {corruption}", file.display())]
+    Corrupt {
         /// The file.
         file: PathBuf,
         /// Where the damaged record begins.
         offset: u64,
         /// What is wrong there.
-        damage: Damage,
+        corruption: Corruption,
     },
     /// Transactions are missing between two that are there.
     #[error(
         "transactions are missing before {found}, in {} at byte {offset}: the one before it is {previous}",
         file.display()
     )]
-    Hole {
+    ZxidGap {
         /// The log file with the transaction after the hole.
         file: PathBuf,
         /// Where that transaction's entry begins.
@@ -48,16 +48,16 @@ pub enum StorageError {
     },
     /// The newest snapshot is damaged, and an older one cannot replace it, because the log between the two is incomplete.
     #[error(
-        "snapshot {damaged} in {} is damaged, and the log does not hold every transaction from snapshot {used} to it",
+        "snapshot {corrupt} in {} is damaged, and the log does not hold every transaction from snapshot {fallback} to it",
         dir.display()
     )]
     CannotFallBack {
         /// The snapshot directory.
         dir: PathBuf,
         /// The damaged snapshot.
-        damaged: Zxid,
+        corrupt: Zxid,
         /// The older one that is whole.
-        used: Zxid,
+        fallback: Zxid,
     },
     /// All snapshots are damaged.
     #[error("none of the {count} snapshots in {} is whole", dir.display())]
@@ -84,7 +84,7 @@ pub enum StorageError {
         "the last transaction in {} is {last}, and too few can follow it; no server writes so many, so the files are not what they were",
         dir.display()
     )]
-    Exhausted {
+    ZxidExhausted {
         /// The snapshot directory.
         dir: PathBuf,
         /// The last transaction.
@@ -93,13 +93,13 @@ pub enum StorageError {
     /// A snapshot is in the directory of the logs, or a log in that of the snapshots. `dataDir` or `dataLogDir` was probably
     /// changed (ZOOKEEPER-2967).
     #[error("{} is in the wrong directory: check dataDir and dataLogDir", file.display())]
-    Misplaced {
+    MisplacedFile {
         /// The file.
         file: PathBuf,
     },
     /// The directory's `myid` names another server.
     #[error("{} belongs to server {found}, not to server {expected}", file.display())]
-    ForeignServer {
+    ServerIdMismatch {
         /// The `myid` file.
         file: PathBuf,
         /// The id configured.
@@ -137,13 +137,13 @@ pub enum StorageError {
     },
     /// An earlier write to the log has failed. Nothing more can be stored safely.
     #[error("the transaction log of {} stopped after a failed write", dir.display())]
-    Stopped {
+    LogFailed {
         /// The log directory.
         dir: PathBuf,
     },
     /// The log has no transaction up to the one that was to become the last.
     #[error("{} holds no transaction at or before {zxid}", dir.display())]
-    NothingToKeep {
+    TruncateBeforeLogStart {
         /// The log directory.
         dir: PathBuf,
         /// The transaction that was to become the last.
@@ -163,11 +163,11 @@ impl StorageError {
     }
 
     /// Says that `file` is damaged.
-    pub(crate) fn damaged(file: &Path, offset: u64, damage: impl Into<Damage>) -> Self {
-        Self::Damaged {
+    pub(crate) fn corrupt(file: &Path, offset: u64, corruption: impl Into<Corruption>) -> Self {
+        Self::Corrupt {
             file: file.to_owned(),
             offset,
-            damage: damage.into(),
+            corruption: corruption.into(),
         }
     }
 }
@@ -175,22 +175,22 @@ impl StorageError {
 /// What is wrong at a position in a file.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum Corruption {
     /// The file does not begin with the magic number of its kind.
     #[error("it does not begin with the magic number of its kind")]
-    Magic,
+    BadMagic,
     /// A checksum is wrong.
     #[error("the checksum does not fit")]
-    Checksum,
+    ChecksumMismatch,
     /// A log entry is incomplete, and complete entries follow it.
     #[error("the entry is not whole, and whole entries follow it at byte {next}")]
-    Torn {
+    TornEntry {
         /// Where the next whole entry begins.
         next: u64,
     },
     /// Transactions stand in the wrong order.
     #[error("its transaction does not come after {previous}, which stands before it")]
-    Order {
+    ZxidOutOfOrder {
         /// The transaction before it.
         previous: Zxid,
     },
@@ -202,16 +202,16 @@ pub enum Damage {
     Compression(String),
     /// Bytes follow the last record.
     #[error("bytes follow the last record")]
-    Trailing,
+    TrailingBytes,
     /// The file ends before its last record.
     #[error("it ends too early")]
-    TooShort,
+    Truncated,
     /// A seal is not followed by its end mark.
     #[error("the end mark is missing")]
-    EndMark,
+    MissingEndMarker,
     /// A record is valid by itself, but contradicts those before it.
     #[error("{0}")]
-    Content(#[from] RestoreError),
+    InvalidContent(#[from] RestoreError),
 }
 
 /// Why a record of a snapshot or a log contradicts those before it.
@@ -238,5 +238,5 @@ pub enum RestoreError {
     },
     /// Any other contradiction.
     #[error("{0}")]
-    Impossible(&'static str),
+    Inconsistent(&'static str),
 }

@@ -37,15 +37,15 @@ impl DataDir {
             disk.create_dir(dir)
                 .map_err(StorageError::io("create", dir))?;
         }
-        let (mut locks, mut is_one) = (Vec::new(), data_dir == data_log_dir);
+        let (mut locks, mut is_same) = (Vec::new(), data_dir == data_log_dir);
         if disk.is_shared() {
             locks.push(DataDirLock::acquire(data_dir)?);
-            is_one = is_same(data_dir, data_log_dir)?;
-            if !is_one {
+            is_same = is_same_dir(data_dir, data_log_dir)?;
+            if !is_same {
                 locks.push(DataDirLock::acquire(data_log_dir)?);
             }
         }
-        check_places(disk, data_dir, data_log_dir, is_one)?;
+        check_no_misplaced_files(disk, data_dir, data_log_dir, is_same)?;
         Ok(Self {
             snap_dir,
             log_dir,
@@ -72,7 +72,7 @@ impl DataDir {
     /// When it does, or cannot be read. A missing file says nothing.
     pub fn check_server_id(&self, disk: &dyn Disk, id: u8) -> Result<(), StorageError> {
         let file = self.data_dir.join("myid");
-        let bytes = match disk::read_small(disk, &file, 64) {
+        let bytes = match disk::read_small_file(disk, &file, 64) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             read => read.map_err(StorageError::io("read", &file))?,
         };
@@ -80,7 +80,7 @@ impl DataDir {
         if found.parse() == Ok(id) {
             return Ok(());
         }
-        Err(StorageError::ForeignServer {
+        Err(StorageError::ServerIdMismatch {
             file,
             expected: id,
             found,
@@ -88,23 +88,23 @@ impl DataDir {
     }
 }
 
-fn is_same(one: &Path, other: &Path) -> Result<bool, StorageError> {
+fn is_same_dir(a: &Path, b: &Path) -> Result<bool, StorageError> {
     let canonical = |path: &Path| path.canonicalize().map_err(StorageError::io("find", path));
-    Ok(one == other || canonical(one)? == canonical(other)?)
+    Ok(a == b || canonical(a)? == canonical(b)?)
 }
 
 /// Java's rule, with its prefixes: `log.` among snapshots, `snapshot.` among logs.
-fn check_places(
+fn check_no_misplaced_files(
     disk: &dyn Disk,
     data_dir: &Path,
     data_log_dir: &Path,
-    same: bool,
+    is_same: bool,
 ) -> Result<(), StorageError> {
-    let refuse = |dir: &Path, wrong: fn(&str) -> bool| -> Result<(), StorageError> {
+    let reject = |dir: &Path, is_misplaced: fn(&str) -> bool| -> Result<(), StorageError> {
         let listed = disk.list(dir).map_err(StorageError::io("list", dir))?;
-        match listed.into_iter().find(|name| wrong(name)) {
+        match listed.into_iter().find(|name| is_misplaced(name)) {
             None => Ok(()),
-            Some(name) => Err(StorageError::Misplaced {
+            Some(name) => Err(StorageError::MisplacedFile {
                 file: dir.join(name),
             }),
         }
@@ -113,11 +113,11 @@ fn check_places(
     let is_snapshot = |name: &str| names::parse_snapshot(name).is_some();
     let is_either =
         |name: &str| names::parse_log(name).is_some() || names::parse_snapshot(name).is_some();
-    refuse(data_dir, is_either)?;
-    if !same {
-        refuse(data_log_dir, is_either)?;
-        refuse(&data_dir.join(VERSION_DIR), is_log)?;
-        refuse(&data_log_dir.join(VERSION_DIR), is_snapshot)?;
+    reject(data_dir, is_either)?;
+    if !is_same {
+        reject(data_log_dir, is_either)?;
+        reject(&data_dir.join(VERSION_DIR), is_log)?;
+        reject(&data_log_dir.join(VERSION_DIR), is_snapshot)?;
     }
     Ok(())
 }

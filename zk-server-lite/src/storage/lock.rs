@@ -12,7 +12,7 @@ use super::disk::FILE_MODE;
 use super::error::StorageError;
 
 /// The lock file's name, in `dataDir` and, if it is another, in `dataLogDir`.
-const NAME: &str = "zk-server-lite.lock";
+const LOCK_FILE: &str = "zk-server-lite.lock";
 
 /// Holds a data directory for this process until it is dropped.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl DataDirLock {
     /// # Errors
     /// [`StorageError::Locked`] when another process (or another server of this one) holds it.
     pub fn acquire(dir: &Path) -> Result<Self, StorageError> {
-        let path = dir.join(NAME);
+        let path = dir.join(LOCK_FILE);
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -43,9 +43,9 @@ impl DataDirLock {
             }
         }
         // For a human who wonders who holds it.
-        let note = format!("{}\n", std::process::id());
+        let pid_line = format!("{}\n", std::process::id());
         file.set_len(0)
-            .and_then(|()| file.write_all(note.as_bytes()))
+            .and_then(|()| file.write_all(pid_line.as_bytes()))
             .map_err(StorageError::io("write", &path))?;
         Ok(Self { file })
     }

@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::disk::{Disk, DiskFile};
 
 /// The unit that arrives whole or not at all.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// What a crash does to changes that were not forced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Crash {
+pub enum CrashMode {
     /// All are lost: the power failed.
     LoseAll,
     /// All are kept: the process was killed.
@@ -40,22 +40,22 @@ struct State {
     durable_names: BTreeMap<PathBuf, usize>,
     /// Changes of names since their directory was forced, in order.
     name_changes: Vec<NameChange>,
-    files: Vec<Content>,
-    failing_syncs: Option<u64>,
+    files: Vec<FileState>,
+    syncs_until_failure: Option<u64>,
     /// After so many more changes nothing is changed any more.
-    changes_left: Option<u64>,
+    ops_until_power_off: Option<u64>,
     capacity: Option<u64>,
-    syncs: u64,
-    writes: u64,
+    sync_count: u64,
+    write_count: u64,
 }
 
 #[derive(Debug, Default, Clone)]
-struct Content {
-    seen: Vec<u8>,
+struct FileState {
+    visible: Vec<u8>,
     durable: Vec<u8>,
     changes: Vec<Change>,
     /// How many have it open.
-    open: usize,
+    open_handles: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -80,17 +80,17 @@ impl MemoryDisk {
 
     /// The disk that a crash at this moment would leave. This one goes on unharmed, so that many crashes can be tried.
     #[must_use]
-    pub fn crash(&self, crash: Crash) -> Self {
+    pub fn crash(&self, crash: CrashMode) -> Self {
         let state = self.lock();
-        let mut random = fastrand::Rng::with_seed(match crash {
-            Crash::Tear(seed) => seed,
-            Crash::LoseAll | Crash::KeepAll => 0,
+        let mut rng = fastrand::Rng::with_seed(match crash {
+            CrashMode::Tear(seed) => seed,
+            CrashMode::LoseAll | CrashMode::KeepAll => 0,
         });
         let mut names = state.durable_names.clone();
         let kept = match crash {
-            Crash::LoseAll => 0,
-            Crash::KeepAll => state.name_changes.len(),
-            Crash::Tear(_) => random.usize(0..=state.name_changes.len()),
+            CrashMode::LoseAll => 0,
+            CrashMode::KeepAll => state.name_changes.len(),
+            CrashMode::Tear(_) => rng.usize(0..=state.name_changes.len()),
         };
         for change in &state.name_changes[..kept] {
             change.apply(&mut names);
@@ -102,20 +102,20 @@ impl MemoryDisk {
                 let mut bytes = file.durable.clone();
                 for change in &file.changes {
                     match crash {
-                        Crash::LoseAll => {}
-                        Crash::KeepAll => change.apply(&mut bytes, |_| true),
-                        Crash::Tear(_) => match random.u8(0..3) {
+                        CrashMode::LoseAll => {}
+                        CrashMode::KeepAll => change.apply(&mut bytes, |_| true),
+                        CrashMode::Tear(_) => match rng.u8(0..3) {
                             0 => {}
                             1 => change.apply(&mut bytes, |_| true),
-                            _ => change.apply(&mut bytes, |_| random.bool()),
+                            _ => change.apply(&mut bytes, |_| rng.bool()),
                         },
                     }
                 }
-                Content {
-                    seen: bytes.clone(),
+                FileState {
+                    visible: bytes.clone(),
                     durable: bytes,
                     changes: Vec::new(),
-                    open: 0,
+                    open_handles: 0,
                 }
             })
             .collect();
@@ -133,13 +133,13 @@ impl MemoryDisk {
     /// Lets the next `count` forces of files succeed, and fails the one after it. What the failed one covered is lost for
     /// good, though a later force succeeds: that is what Linux does.
     pub fn fail_sync_after(&self, count: u64) {
-        self.lock().failing_syncs = Some(count);
+        self.lock().syncs_until_failure = Some(count);
     }
 
     /// Lets the next `count` steps be done (each write, force, or change of a name is one) and fails everything after them: the moment of a
     /// crash, before [`crash`](Self::crash) says what is left.
-    pub fn end_after(&self, count: u64) {
-        self.lock().changes_left = Some(count);
+    pub fn power_off_after(&self, count: u64) {
+        self.lock().ops_until_power_off = Some(count);
     }
 
     /// Limits the bytes of all files together; writes beyond fail, having written what fits.
@@ -149,14 +149,14 @@ impl MemoryDisk {
 
     /// Forces of files so far.
     #[must_use]
-    pub fn syncs(&self) -> u64 {
-        self.lock().syncs
+    pub fn sync_count(&self) -> u64 {
+        self.lock().sync_count
     }
 
     /// Writes to files so far.
     #[must_use]
-    pub fn writes(&self) -> u64 {
-        self.lock().writes
+    pub fn write_count(&self) -> u64 {
+        self.lock().write_count
     }
 
     /// A file's bytes as programs see them.
@@ -164,7 +164,7 @@ impl MemoryDisk {
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.lock();
         let id = state.names.get(path)?;
-        Some(state.files[*id].seen.clone())
+        Some(state.files[*id].visible.clone())
     }
 
     /// Puts a file there, durably, with its directory.
@@ -174,11 +174,11 @@ impl MemoryDisk {
             state.dirs.insert(dir.to_owned());
         }
         let id = state.files.len();
-        state.files.push(Content {
-            seen: bytes.to_vec(),
+        state.files.push(FileState {
+            visible: bytes.to_vec(),
             durable: bytes.to_vec(),
             changes: Vec::new(),
-            open: 0,
+            open_handles: 0,
         });
         state.names.insert(path.to_owned(), id);
         state.durable_names.insert(path.to_owned(), id);
@@ -192,10 +192,10 @@ impl MemoryDisk {
 
 impl Change {
     /// Applies the change as far as its sectors arrive.
-    fn apply(&self, bytes: &mut Vec<u8>, mut arrives: impl FnMut(usize) -> bool) {
+    fn apply(&self, bytes: &mut Vec<u8>, mut is_persisted: impl FnMut(usize) -> bool) {
         match self {
             Self::SetSize(size) => {
-                if arrives(0) {
+                if is_persisted(0) {
                     bytes.resize(*size, 0);
                 }
             }
@@ -206,8 +206,8 @@ impl Change {
                 let end = offset + written.len();
                 let mut from = *offset;
                 while from < end {
-                    let to = end.min((from / SECTOR + 1) * SECTOR);
-                    if arrives(from / SECTOR) {
+                    let to = end.min((from / SECTOR_BYTES + 1) * SECTOR_BYTES);
+                    if is_persisted(from / SECTOR_BYTES) {
                         if bytes.len() < to {
                             bytes.resize(to, 0);
                         }
@@ -243,23 +243,24 @@ impl State {
     }
 
     /// Gives the room of files back that have no name any more, now or after a crash, and that nobody has open.
-    fn forget(&mut self) {
+    fn reclaim_unlinked(&mut self) {
         let changed = self
             .name_changes
             .iter()
             .filter_map(|change| change.add.as_ref());
         let named = self.names.values().chain(self.durable_names.values());
-        let known: BTreeSet<usize> = named.copied().chain(changed.map(|(_, id)| *id)).collect();
+        let referenced: BTreeSet<usize> =
+            named.copied().chain(changed.map(|(_, id)| *id)).collect();
         for (id, file) in self.files.iter_mut().enumerate() {
-            if file.open == 0 && !file.seen.is_empty() && !known.contains(&id) {
-                *file = Content::default();
+            if file.open_handles == 0 && !file.visible.is_empty() && !referenced.contains(&id) {
+                *file = FileState::default();
             }
         }
     }
 
     /// Whether one more step can be done.
-    fn step(&mut self) -> io::Result<()> {
-        match &mut self.changes_left {
+    fn count_op(&mut self) -> io::Result<()> {
+        match &mut self.ops_until_power_off {
             Some(0) => return Err(io::Error::other("the machine is off")),
             Some(left) => *left -= 1,
             None => {}
@@ -300,33 +301,33 @@ impl Disk for MemoryDisk {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.lock();
-        state.step()?;
+        state.count_op()?;
         // A file that is emptied keeps its place; it is forced like any other change.
         let id = match state.find(path) {
             Ok(id) => {
-                state.files[id].seen.clear();
+                state.files[id].visible.clear();
                 state.files[id].changes.push(Change::SetSize(0));
                 id
             }
             Err(_) => {
                 let id = state.files.len();
-                state.files.push(Content::default());
+                state.files.push(FileState::default());
                 state.change_names(path, None, Some((path.to_owned(), id)));
                 id
             }
         };
         drop(state);
-        Ok(self.handle(id))
+        Ok(self.open_handle(id))
     }
 
     fn open(&self, path: &Path, _write: bool) -> io::Result<Arc<dyn DiskFile>> {
         let id = self.lock().find(path)?;
-        Ok(self.handle(id))
+        Ok(self.open_handle(id))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        state.step()?;
+        state.count_op()?;
         let id = state.find(from)?;
         state.change_names(from, Some(from.to_owned()), Some((to.to_owned(), id)));
         Ok(())
@@ -334,7 +335,7 @@ impl Disk for MemoryDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        state.step()?;
+        state.count_op()?;
         state.find(path)?;
         state.change_names(path, Some(path.to_owned()), None);
         Ok(())
@@ -342,23 +343,23 @@ impl Disk for MemoryDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        state.step()?;
-        let (now, later) = std::mem::take(&mut state.name_changes)
+        state.count_op()?;
+        let (in_dir, others) = std::mem::take(&mut state.name_changes)
             .into_iter()
             .partition(|change| change.dir == dir);
-        let now: Vec<NameChange> = now;
-        for change in now {
+        let in_dir: Vec<NameChange> = in_dir;
+        for change in in_dir {
             change.apply(&mut state.durable_names);
         }
-        state.name_changes = later;
-        state.forget();
+        state.name_changes = others;
+        state.reclaim_unlinked();
         Ok(())
     }
 }
 
 impl MemoryDisk {
-    fn handle(&self, id: usize) -> Arc<dyn DiskFile> {
-        self.lock().files[id].open += 1;
+    fn open_handle(&self, id: usize) -> Arc<dyn DiskFile> {
+        self.lock().files[id].open_handles += 1;
         Arc::new(MemoryFile {
             disk: self.clone(),
             id,
@@ -369,8 +370,8 @@ impl MemoryDisk {
 impl Drop for MemoryFile {
     fn drop(&mut self) {
         let mut state = self.disk.lock();
-        state.files[self.id].open -= 1;
-        state.forget();
+        state.files[self.id].open_handles -= 1;
+        state.reclaim_unlinked();
     }
 }
 
@@ -383,12 +384,12 @@ struct MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.disk.lock().files[self.id].seen.len() as u64)
+        Ok(self.disk.lock().files[self.id].visible.len() as u64)
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let state = self.disk.lock();
-        let bytes = &state.files[self.id].seen;
+        let bytes = &state.files[self.id].visible;
         let from = usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
         let count = buf.len().min(bytes.len() - from);
         buf[..count].copy_from_slice(&bytes[from..from + count]);
@@ -397,27 +398,32 @@ impl DiskFile for MemoryFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
-        state.step()?;
-        state.writes += 1;
+        state.count_op()?;
+        state.write_count += 1;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let used = match state.capacity {
-            Some(_) => state.files.iter().map(|file| file.seen.len() as u64).sum(),
+            Some(_) => state
+                .files
+                .iter()
+                .map(|file| file.visible.len() as u64)
+                .sum(),
             None => 0,
         };
-        let grows = (offset + bytes.len()).saturating_sub(state.files[self.id].seen.len()) as u64;
+        let growth =
+            (offset + bytes.len()).saturating_sub(state.files[self.id].visible.len()) as u64;
         let excess = state
             .capacity
-            .map_or(0, |capacity| (used + grows).saturating_sub(capacity))
+            .map_or(0, |capacity| (used + growth).saturating_sub(capacity))
             // What has its place already needs no room.
-            .min(grows);
-        let fits = bytes.len()
+            .min(growth);
+        let accepted_len = bytes.len()
             - usize::try_from(excess).map_or(bytes.len(), |excess| excess.min(bytes.len()));
         let change = Change::Write {
             offset,
-            bytes: bytes[..fits].to_vec(),
+            bytes: bytes[..accepted_len].to_vec(),
         };
         let file = &mut state.files[self.id];
-        change.apply(&mut file.seen, |_| true);
+        change.apply(&mut file.visible, |_| true);
         file.changes.push(change);
         if excess > 0 {
             return Err(io::ErrorKind::StorageFull.into());
@@ -427,21 +433,21 @@ impl DiskFile for MemoryFile {
 
     fn set_size(&self, size: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
-        state.step()?;
+        state.count_op()?;
         let change = Change::SetSize(usize::try_from(size).map_err(io::Error::other)?);
         let file = &mut state.files[self.id];
-        change.apply(&mut file.seen, |_| true);
+        change.apply(&mut file.visible, |_| true);
         file.changes.push(change);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
-        state.step()?;
-        state.syncs += 1;
-        let fails = match &mut state.failing_syncs {
+        state.count_op()?;
+        state.sync_count += 1;
+        let fails = match &mut state.syncs_until_failure {
             Some(0) => {
-                state.failing_syncs = None;
+                state.syncs_until_failure = None;
                 true
             }
             Some(left) => {

@@ -5,7 +5,7 @@
 //! snapshot. All access goes through [`Disk`], so that tests can use a simulated disk that loses what was not forced.
 //!
 //! A start consists of these steps: [`DataDir::open`], [`open_session_secret`], [`recover()`], a first snapshot if
-//! [`Recovered::history`] says that the directory is new (Apache ZooKeeper refuses a log without one), and [`TxnLog::open`].
+//! [`RecoveryReport::history`] says that the directory is new (Apache ZooKeeper refuses a log without one), and [`TxnLog::open`].
 //!
 //! The rules of the formats are in `docs/reference/disk-formats.md`. Comments cite its sections.
 
@@ -32,18 +32,18 @@ mod txn_log;
 
 pub use compression::Compression;
 pub use disk::{Disk, DiskFile, RealDisk};
-pub use epochs::Epochs;
-pub use error::{Damage, RestoreError, StorageError};
+pub use epochs::EpochFiles;
+pub use error::{Corruption, RestoreError, StorageError};
 pub use layout::DataDir;
 pub use lock::DataDirLock;
 pub use names::VERSION_DIR;
-pub use purge::{RETAIN_MIN, purge};
+pub use purge::{MIN_RETAIN_COUNT, purge};
 pub use reader::{LogEnd, LogEntry, LogReader};
-pub(crate) use recover::new_history;
-pub use recover::{History, RecoverOptions, Recovered, Warning, recover};
+pub(crate) use recover::classify_empty_dir;
+pub use recover::{HistoryOrigin, RecoverOptions, RecoveryReport, RecoveryWarning, recover};
 pub use secret::{open_session_secret, random_session_secret};
-pub use snapshot_write::{SnapshotWriter, encode_maps};
-pub use tail::{Stretches, length, length_behind, tail};
+pub use snapshot_write::{SnapshotWriter, encode_sessions_and_acls};
+pub use tail::{LogChunkReader, file_len, log_bytes_after, read_log_tail};
 pub use truncate::truncate;
 pub use txn_log::{LogOptions, TxnLog};
 
@@ -52,7 +52,7 @@ use zk_proto::{Acl, SessionId, Zxid};
 
 /// What recovery fills: the database.
 ///
-/// The calls come in this order: `reset`; `session`, `acl` and `node` as the snapshot holds them; `snapshot_loaded`; then
+/// The calls come in this order: `reset`; `restore_session`, `restore_acl` and `restore_node` as the snapshot holds them; `on_snapshot_loaded`; then
 /// `txn` for each transaction after the snapshot. When a snapshot turns out to be damaged, `reset` begins anew with an
 /// older one.
 pub trait Restore {
@@ -60,27 +60,27 @@ pub trait Restore {
     fn reset(&mut self);
 
     /// A live session of the snapshot.
-    fn session(&mut self, id: SessionId, timeout_ms: i32);
+    fn restore_session(&mut self, id: SessionId, timeout_ms: i32);
 
     /// A list of the ACL map. −1 never comes: it stands for everything to everyone.
-    fn acl(&mut self, id: i64, acl: Vec<Acl>);
+    fn restore_acl(&mut self, id: i64, restore_acl: Vec<Acl>);
 
     /// A node. Parents come before children; the root's path is empty.
     ///
     /// # Errors
     /// When there cannot be such a node. The snapshot then counts as damaged.
-    fn node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError>;
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError>;
 
     /// The snapshot was whole; replay starts above `zxid`. `digest` is the tree's digest after the transaction named,
     /// which may be a later one. Without any snapshot this comes with zxid 0 after `reset`, and the database is then one
     /// with ZooKeeper's initial nodes.
-    fn snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>);
+    fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>);
 
     /// A transaction to replay. It may have been applied before the snapshot saw its nodes: the rules of disk-formats, 6.1, hold.
     ///
     /// # Errors
     /// When no history can contain it.
-    fn txn(
+    fn replay_txn(
         &mut self,
         header: &TxnHeader,
         txn: &Txn<'_>,

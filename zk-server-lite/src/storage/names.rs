@@ -12,15 +12,15 @@ pub const VERSION_DIR: &str = "version-2";
 /// A segment that is being zero-filled, or waits to become a log.
 pub(crate) const SPARE_LOG: &str = "next-log.spare";
 /// A log that has no first entry yet.
-pub(crate) const UNBORN_LOG: &str = "next-log.new";
+pub(crate) const TEMP_LOG: &str = "next-log.new";
 /// A snapshot being written.
-pub(crate) const UNBORN_SNAPSHOT: &str = "next-snapshot.new";
+pub(crate) const TEMP_SNAPSHOT: &str = "next-snapshot.new";
 /// Unfinished files that a crash may leave.
-pub(crate) const LEFTOVERS: [&str; 3] = [SPARE_LOG, UNBORN_LOG, UNBORN_SNAPSHOT];
+pub(crate) const TEMP_FILES: [&str; 3] = [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT];
 
-/// The name of the log that begins with `first`.
-pub(crate) fn log(first: Zxid) -> String {
-    format!("log.{:x}", first.0)
+/// The name of the log that begins with `first_zxid`.
+pub(crate) fn log(first_zxid: Zxid) -> String {
+    format!("log.{:x}", first_zxid.0)
 }
 
 /// The name of the snapshot begun at `zxid`.
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_written() {
+    fn log_and_snapshot_names_round_trip() {
         assert_eq!(log(Zxid(0x1a)), "log.1a");
         assert_eq!(parse_log("log.1a"), Some(Zxid(0x1a)));
         assert_eq!(
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_mean_nothing() {
+    fn unrelated_file_names_are_ignored() {
         for name in [
             "log",
             "log.",
@@ -104,7 +104,7 @@ mod tests {
             assert_eq!(parse_snapshot(name), None, "{name}");
         }
         // Java's rule: what starts with `log.` or `snapshot.` is looked at.
-        for name in LEFTOVERS {
+        for name in TEMP_FILES {
             assert!(
                 !name.starts_with("log.") && !name.starts_with("snapshot."),
                 "{name}"

@@ -17,52 +17,56 @@ use super::disk::{Disk, DiskFile};
 use super::names;
 
 /// The first segment's size.
-const FIRST: u64 = 1 << 20;
+const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 /// The least that later ones have: each costs some forced writes.
-const LEAST: u64 = 4 << 20;
+const MIN_SEGMENT_BYTES: u64 = 4 << 20;
 /// How many segments there are from one snapshot to the next.
-const PARTS: u64 = 2;
+const SEGMENTS_PER_SNAPSHOT: u64 = 2;
 /// Zeros forced before the next are written: a whole segment forced at once would keep the disk busy for tens of
 /// milliseconds, and the log's own forced writes would queue behind it.
-const STEP: u64 = 1 << 20;
+const FSYNC_INTERVAL_BYTES: u64 = 1 << 20;
 /// Zeros written at a time: what an idle server keeps for it.
-const ZEROS: usize = 64 << 10;
+const ZERO_BUFFER_BYTES: usize = 64 << 10;
 
 /// A zero-filled, forced file that has no log's name yet.
 #[derive(Debug)]
-pub(crate) struct Spare {
+pub(crate) struct SpareSegment {
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) size: u64,
 }
 
-/// Keeps one [`Spare`] ready.
+/// Keeps one [`SpareSegment`] ready.
 #[derive(Debug)]
 pub(crate) struct Preallocator {
-    ready: Arc<Mutex<Option<Spare>>>,
+    ready: Arc<Mutex<Option<SpareSegment>>>,
     /// Set with an order, cleared once it is carried out and `ready` says how. While it is set the file belongs to the
     /// thread: a second order would cut a spare that the log may just be taking.
     busy: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
-    orders: Option<SyncSender<u64>>,
+    request_tx: Option<SyncSender<u64>>,
     thread: Option<JoinHandle<()>>,
     /// Bytes between the last two snapshots.
-    usual: u64,
-    largest: u64,
+    bytes_per_snapshot: u64,
+    max_segment_bytes: u64,
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
 impl Preallocator {
     /// Starts the thread, and the first segment.
-    pub(crate) fn start(disk: Arc<dyn Disk>, dir: &Path, largest: u64) -> io::Result<Self> {
+    pub(crate) fn start(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        max_segment_bytes: u64,
+    ) -> io::Result<Self> {
         let ready = Arc::new(Mutex::new(None));
         let busy = Arc::new(AtomicBool::new(false));
         let stop = Arc::new(AtomicBool::new(false));
         let path = dir.join(names::SPARE_LOG);
         // One order at most is open: the next is given when the spare is taken.
-        let (orders, inbox) = sync_channel(1);
-        let filler = Filler {
+        let (request_tx, request_rx) = sync_channel(1);
+        let worker = FillWorker {
             disk: Arc::clone(&disk),
             path: path.clone(),
             ready: Arc::clone(&ready),
@@ -71,24 +75,24 @@ impl Preallocator {
         };
         let thread = std::thread::Builder::new()
             .name("zk-log-ahead".to_owned())
-            .spawn(move || filler.run(&inbox))?;
+            .spawn(move || worker.run(&request_rx))?;
         let preallocator = Self {
             ready,
             busy,
             stop,
-            orders: Some(orders),
+            request_tx: Some(request_tx),
             thread: Some(thread),
-            usual: 0,
-            largest,
+            bytes_per_snapshot: 0,
+            max_segment_bytes,
             disk,
             path,
         };
-        preallocator.fill(FIRST);
+        preallocator.request_fill(FIRST_SEGMENT_BYTES);
         Ok(preallocator)
     }
 
-    /// Takes the spare if it is ready. The caller gives it another name, then calls [`order`](Self::order).
-    pub(crate) fn take(&self) -> Option<Spare> {
+    /// Takes the spare if it is ready. The caller gives it another name, then calls [`request_next`](Self::request_next).
+    pub(crate) fn take(&self) -> Option<SpareSegment> {
         lock(&self.ready).take()
     }
 
@@ -98,22 +102,24 @@ impl Preallocator {
     }
 
     /// So much was written between two snapshots.
-    pub(crate) fn expect(&mut self, bytes: u64) {
-        self.usual = bytes;
+    pub(crate) fn set_bytes_per_snapshot(&mut self, bytes: u64) {
+        self.bytes_per_snapshot = bytes;
     }
 
     /// Has the next segment filled, when so much was written since the last snapshot. Does nothing while one is under way or ready.
-    pub(crate) fn order(&self, written: u64) {
-        self.fill(LEAST.max(written.max(self.usual) / PARTS));
+    pub(crate) fn request_next(&self, written: u64) {
+        self.request_fill(
+            MIN_SEGMENT_BYTES.max(written.max(self.bytes_per_snapshot) / SEGMENTS_PER_SNAPSHOT),
+        );
     }
 
-    fn fill(&self, size: u64) {
+    fn request_fill(&self, size: u64) {
         if self.is_ready() || self.busy.swap(true, Ordering::AcqRel) {
             return;
         }
-        if let Some(orders) = &self.orders {
+        if let Some(request_tx) = &self.request_tx {
             // There is room, since none is open.
-            let _ = orders.try_send(size.min(self.largest));
+            let _ = request_tx.try_send(size.min(self.max_segment_bytes));
         }
     }
 }
@@ -121,7 +127,7 @@ impl Preallocator {
 impl Drop for Preallocator {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.orders = None;
+        self.request_tx = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -137,20 +143,20 @@ impl Drop for Preallocator {
 }
 
 /// The thread's side.
-struct Filler {
+struct FillWorker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    ready: Arc<Mutex<Option<Spare>>>,
+    ready: Arc<Mutex<Option<SpareSegment>>>,
     busy: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
 }
 
-impl Filler {
-    fn run(&self, orders: &Receiver<u64>) {
-        while let Ok(size) = orders.recv() {
+impl FillWorker {
+    fn run(&self, request_rx: &Receiver<u64>) {
+        while let Ok(size) = request_rx.recv() {
             match self.fill(size) {
                 Ok(file) => {
-                    *lock(&self.ready) = file.map(|file| Spare {
+                    *lock(&self.ready) = file.map(|file| SpareSegment {
                         path: self.path.clone(),
                         file,
                         size,
@@ -171,7 +177,7 @@ impl Filler {
     /// `None` when stopped meanwhile.
     fn fill(&self, size: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         let file = self.disk.create(&self.path)?;
-        let zeros = vec![0; ZEROS];
+        let zeros = vec![0; ZERO_BUFFER_BYTES];
         let mut offset = 0;
         while offset < size {
             if self.stop.load(Ordering::Relaxed) {
@@ -179,9 +185,9 @@ impl Filler {
                 self.disk.remove(&self.path)?;
                 return Ok(None);
             }
-            let end = size.min(offset + STEP);
+            let end = size.min(offset + FSYNC_INTERVAL_BYTES);
             while offset < end {
-                let length = (end - offset).min(ZEROS as u64);
+                let length = (end - offset).min(ZERO_BUFFER_BYTES as u64);
                 file.write_at(&zeros[..length as usize], offset)?;
                 offset += length;
             }
@@ -192,6 +198,6 @@ impl Filler {
 }
 
 /// A panic while holding it leaves an `Option` that is whole.
-fn lock(ready: &Mutex<Option<Spare>>) -> MutexGuard<'_, Option<Spare>> {
+fn lock(ready: &Mutex<Option<SpareSegment>>) -> MutexGuard<'_, Option<SpareSegment>> {
     ready.lock().unwrap_or_else(PoisonError::into_inner)
 }

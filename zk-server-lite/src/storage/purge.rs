@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::names;
-use super::snapshot_read::looks_whole;
+use super::snapshot_read::looks_complete;
 
 /// ZooKeeper never keeps fewer snapshots.
-pub const RETAIN_MIN: usize = 3;
+pub const MIN_RETAIN_COUNT: usize = 3;
 
-/// Removes all but the `retain` newest snapshots (at least [`RETAIN_MIN`]) and the logs that are older than what these
+/// Removes all but the `retain` newest snapshots (at least [`MIN_RETAIN_COUNT`]) and the logs that are older than what these
 /// need; returns what was removed. A snapshot that does not look whole is not counted.
 ///
 /// # Errors
@@ -26,42 +26,44 @@ pub fn purge(
     let list = |dir: &Path| disk.list(dir).map_err(StorageError::io("list", dir));
     let mut snapshots: Vec<_> = list(snap_dir)?
         .into_iter()
-        .filter_map(|name| names::parse_snapshot(&name).map(|(zxid, packed)| (zxid, packed, name)))
+        .filter_map(|name| {
+            names::parse_snapshot(&name).map(|(zxid, compression)| (zxid, compression, name))
+        })
         .collect();
     snapshots.sort_unstable_by_key(|(zxid, ..)| std::cmp::Reverse(*zxid));
     let mut kept = 0;
     let mut oldest = None;
-    for (zxid, packed, name) in &snapshots {
-        if looks_whole(disk, &snap_dir.join(name), *packed)? {
+    for (zxid, compression, name) in &snapshots {
+        if looks_complete(disk, &snap_dir.join(name), *compression)? {
             kept += 1;
             oldest = Some(*zxid);
         }
-        if kept == retain.max(RETAIN_MIN) {
+        if kept == retain.max(MIN_RETAIN_COUNT) {
             break;
         }
     }
     // With fewer snapshots than are to be kept nothing is old.
-    let Some(oldest) = oldest.filter(|_| kept == retain.max(RETAIN_MIN)) else {
+    let Some(oldest) = oldest.filter(|_| kept == retain.max(MIN_RETAIN_COUNT)) else {
         return Ok(Vec::new());
     };
     let mut logs: Vec<_> = list(log_dir)?
         .into_iter()
-        .filter_map(|name| names::parse_log(&name).map(|first| (first, name)))
+        .filter_map(|name| names::parse_log(&name).map(|first_zxid| (first_zxid, name)))
         .collect();
     logs.sort_unstable();
     // The newest log that begins at or before the snapshot may go on beyond it.
     let needed = logs
         .iter()
         .rev()
-        .find(|(first, _)| *first <= oldest)
-        .map(|(first, _)| *first);
+        .find(|(first_zxid, _)| *first_zxid <= oldest)
+        .map(|(first_zxid, _)| *first_zxid);
     let old_snapshots = snapshots
         .iter()
         .filter(|(zxid, ..)| *zxid < oldest)
         .map(|(.., name)| snap_dir.join(name));
     let old_logs = logs
         .iter()
-        .filter(|(first, _)| needed.is_some_and(|needed| *first < needed))
+        .filter(|(first_zxid, _)| needed.is_some_and(|needed| *first_zxid < needed))
         .map(|(_, name)| log_dir.join(name));
     // Snapshots first, durably: a crash in between leaves logs too many, never a snapshot without its log. And before
     // anything goes, what is kept in its stead must be there to stay: the newest snapshot may just have got its name.

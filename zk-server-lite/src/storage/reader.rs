@@ -13,17 +13,17 @@ use zk_proto::Zxid;
 use zk_proto::txn::FileHeader;
 
 use super::disk::{Disk, DiskFile, read_full};
-use super::entry::{self, HEAD, Head, OVERHEAD};
-use super::error::{Damage, StorageError};
+use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
+use super::error::{Corruption, StorageError};
 
 /// Bytes read at a time.
-const BLOCK: usize = 1 << 20;
+const READ_BLOCK_BYTES: usize = 1 << 20;
 /// A lost write leaves at least this much of zeros, aligned: the smallest unit a disk writes.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 
 /// Bytes whose checksums are taken in search of a whole entry; data could be made of nothing but beginnings. What is found next
 /// then counts as one, as it would if it were.
-const LOOKED_AT: u64 = 256 << 20;
+const MAX_SCAN_BYTES: u64 = 256 << 20;
 
 /// A whole entry of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,11 +44,11 @@ pub struct LogEnd {
     /// Whether anything but zeros stands there.
     pub torn: bool,
     /// A whole entry that nevertheless follows, and where.
-    pub next_whole: Option<u64>,
+    pub next_valid_offset: Option<u64>,
     /// Where the last byte that is not zero ends.
     pub data_end: u64,
     /// Whether a whole sector is blank in what should be the next entry: the trace of a write that did not arrive.
-    pub blank_sector: bool,
+    pub has_zeroed_sector: bool,
 }
 
 /// An entry that is not whole, while others are looked for behind it.
@@ -56,16 +56,16 @@ pub struct LogEnd {
 /// Its own data may imitate entries: clients write what they like, and a server that took a torn write for damage would not
 /// start. So up to the end that it claims only such an entry counts that stands where it would be whole if it ended there: then
 /// its length is what is damaged.
-struct Broken {
+struct TornEntry {
     offset: u64,
     /// Where it ends by its own account; its start if that is lost.
     end: u64,
-    head: Head,
-    /// The checksum of its payload up to `summed`.
-    sum: Adler32,
-    summed: u64,
+    prefix: EntryPrefix,
+    /// The checksum of its payload up to `checksummed_to`.
+    checksum: Adler32,
+    checksummed_to: u64,
     /// Bytes of candidates whose checksums were taken.
-    looked_at: u64,
+    scanned_bytes: u64,
 }
 
 /// Reads the entries of one log file.
@@ -75,10 +75,10 @@ pub struct LogReader {
     file: Arc<dyn DiskFile>,
     size: u64,
     /// Bytes of the file from `position` on, as far as read.
-    ahead: Bytes,
+    buffer: Bytes,
     /// Where the next entry begins.
     position: u64,
-    last: Zxid,
+    last_zxid: Zxid,
     end: Option<LogEnd>,
 }
 
@@ -96,26 +96,26 @@ impl LogReader {
             path: path.to_owned(),
             file,
             size,
-            ahead: Bytes::new(),
+            buffer: Bytes::new(),
             position: 0,
-            last: Zxid(0),
+            last_zxid: Zxid(0),
             end: None,
         };
-        let header = FileHeader::LENGTH;
-        reader.fill(header)?;
+        let header_len = FileHeader::LENGTH;
+        reader.fill(header_len)?;
         let magic = FileHeader::LOG_MAGIC.to_be_bytes();
-        let begun = &reader.ahead[..reader.ahead.len().min(header)];
-        if begun.len() == header && begun[..4] == magic {
-            reader.skip(header);
+        let leading = &reader.buffer[..reader.buffer.len().min(header_len)];
+        if leading.len() == header_len && leading[..4] == magic {
+            reader.skip(header_len);
             return Ok(reader);
         }
         // Nothing, the first bytes of a header, or the zeros of a preallocated file.
-        let blank = begun.iter().all(|byte| *byte == 0);
-        let cut =
-            begun.len() < header && begun[..begun.len().min(4)] == magic[..begun.len().min(4)];
-        let end = reader.look_behind(0)?;
-        if (!blank && !cut) || end.next_whole.is_some() {
-            return Err(StorageError::damaged(path, 0, Damage::Magic));
+        let is_zeroed = leading.iter().all(|byte| *byte == 0);
+        let is_truncated = leading.len() < header_len
+            && leading[..leading.len().min(4)] == magic[..leading.len().min(4)];
+        let end = reader.scan_tail(0)?;
+        if (!is_zeroed && !is_truncated) || end.next_valid_offset.is_some() {
+            return Err(StorageError::corrupt(path, 0, Corruption::BadMagic));
         }
         reader.end = Some(end);
         Ok(reader)
@@ -141,7 +141,7 @@ impl LogReader {
 
     /// Whether the file lacks even its header.
     #[must_use]
-    pub fn is_headless(&self) -> bool {
+    pub fn is_missing_header(&self) -> bool {
         self.end.is_some_and(|end| end.offset == 0)
     }
 
@@ -153,17 +153,21 @@ impl LogReader {
         if self.end.is_some() {
             return Ok(None);
         }
-        let Some(length) = self.whole_entry()? else {
-            self.end = Some(self.look_behind(self.position)?);
+        let Some(length) = self.peek_valid_entry()? else {
+            self.end = Some(self.scan_tail(self.position)?);
             return Ok(None);
         };
         let offset = self.position;
-        let payload = self.ahead.slice(HEAD..HEAD + length);
+        let payload = self.buffer.slice(PREFIX_LEN..PREFIX_LEN + length);
         let Some(zxid) = entry::zxid(&payload) else {
-            return Err(StorageError::damaged(&self.path, offset, Damage::TooShort));
+            return Err(StorageError::corrupt(
+                &self.path,
+                offset,
+                Corruption::Truncated,
+            ));
         };
-        self.last = zxid;
-        self.skip(length + OVERHEAD);
+        self.last_zxid = zxid;
+        self.skip(length + OVERHEAD_BYTES);
         Ok(Some(LogEntry {
             offset,
             zxid,
@@ -171,72 +175,74 @@ impl LogReader {
         }))
     }
 
-    /// The payload length of the entry at `position`, if it is whole; it is then in `ahead`.
-    fn whole_entry(&mut self) -> Result<Option<usize>, StorageError> {
-        if !self.fill(HEAD)? {
+    /// The payload length of the entry at `position`, if it is whole; it is then in `buffer`.
+    fn peek_valid_entry(&mut self) -> Result<Option<usize>, StorageError> {
+        if !self.fill(PREFIX_LEN)? {
             return Ok(None);
         }
-        let head = self.head();
-        let length = u64::from(head.length);
-        if length == 0 || self.position + length + OVERHEAD as u64 > self.size {
+        let prefix = self.peek_prefix();
+        let length = u64::from(prefix.length);
+        if length == 0 || self.position + length + OVERHEAD_BYTES as u64 > self.size {
             return Ok(None);
         }
-        let length = head.length as usize;
+        let length = prefix.length as usize;
         // The file is at least that long, so this allocates for what is there.
-        if !self.fill(length + OVERHEAD)? || self.ahead[HEAD + length] != entry::END {
+        if !self.fill(length + OVERHEAD_BYTES)?
+            || self.buffer[PREFIX_LEN + length] != entry::END_OF_RECORD
+        {
             return Ok(None);
         }
-        Ok(head
-            .fits(&self.ahead[HEAD..HEAD + length])
+        Ok(prefix
+            .checksum_matches(&self.buffer[PREFIX_LEN..PREFIX_LEN + length])
             .then_some(length))
     }
 
-    fn head(&self) -> Head {
-        let mut head = [0; HEAD];
-        head.copy_from_slice(&self.ahead[..HEAD]);
-        Head::read(&head)
+    fn peek_prefix(&self) -> EntryPrefix {
+        let mut prefix = [0; PREFIX_LEN];
+        prefix.copy_from_slice(&self.buffer[..PREFIX_LEN]);
+        EntryPrefix::parse(&prefix)
     }
 
     fn skip(&mut self, count: usize) {
-        self.ahead = self.ahead.slice(count..);
+        self.buffer = self.buffer.slice(count..);
         self.position += count as u64;
     }
 
-    /// Makes `ahead` hold at least `needed` bytes; false if the file ends before.
+    /// Makes `buffer` hold at least `needed` bytes; false if the file ends before.
     fn fill(&mut self, needed: usize) -> Result<bool, StorageError> {
-        if self.ahead.len() >= needed {
+        if self.buffer.len() >= needed {
             return Ok(true);
         }
-        let have = self.ahead.len();
-        let read_from = self.position + have as u64;
-        let left = usize::try_from(self.size.saturating_sub(read_from)).unwrap_or(usize::MAX);
-        let more = left.min(BLOCK.max(needed - have));
-        let mut block = BytesMut::zeroed(have + more);
-        block[..have].copy_from_slice(&self.ahead);
-        let read = read_full(&*self.file, &mut block[have..], read_from)
+        let buffered = self.buffer.len();
+        let read_from = self.position + buffered as u64;
+        let remaining = usize::try_from(self.size.saturating_sub(read_from)).unwrap_or(usize::MAX);
+        let to_read = remaining.min(READ_BLOCK_BYTES.max(needed - buffered));
+        let mut block = BytesMut::zeroed(buffered + to_read);
+        block[..buffered].copy_from_slice(&self.buffer);
+        let read = read_full(&*self.file, &mut block[buffered..], read_from)
             .map_err(StorageError::io("read", &self.path))?;
-        block.truncate(have + read);
-        self.ahead = block.freeze();
-        Ok(self.ahead.len() >= needed)
+        block.truncate(buffered + read);
+        self.buffer = block.freeze();
+        Ok(self.buffer.len() >= needed)
     }
 
     /// Looks at everything from `offset` on, where no whole entry begins.
     ///
     /// A candidate must have a fitting checksum and a zxid above the last one. Clients write node data that imitates entries:
-    /// see [`Broken`].
-    fn look_behind(&self, offset: u64) -> Result<LogEnd, StorageError> {
+    /// see [`TornEntry`].
+    fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
         let mut end = LogEnd {
             offset,
             torn: false,
-            next_whole: None,
+            next_valid_offset: None,
             data_end: offset,
-            blank_sector: false,
+            has_zeroed_sector: false,
         };
-        let behind = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut block = vec![0; behind.min(BLOCK + HEAD)];
+        let remaining = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut block = vec![0; remaining.min(READ_BLOCK_BYTES + PREFIX_LEN)];
         let zeros = vec![0; block.len()];
         let mut start = offset;
-        let mut broken = self.broken(offset)?;
+        let mut torn = self.read_torn_entry(offset)?;
         while start < self.size {
             let filled = read_full(&*self.file, &mut block, start)
                 .map_err(StorageError::io("read", &self.path))?;
@@ -248,81 +254,90 @@ impl LogReader {
                 if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
                     end.data_end = start + last as u64 + 1;
                 }
-                if end.next_whole.is_none() {
-                    end.next_whole = self.find_entry(bytes, start, &mut broken)?;
+                if end.next_valid_offset.is_none() {
+                    end.next_valid_offset = self.find_valid_entry(bytes, start, &mut torn)?;
                 }
             }
-            if filled < BLOCK + HEAD {
+            if filled < READ_BLOCK_BYTES + PREFIX_LEN {
                 break;
             }
-            start += BLOCK as u64;
+            start += READ_BLOCK_BYTES as u64;
         }
         end.torn = end.data_end > offset;
-        if let Some(next) = end.next_whole {
-            end.blank_sector = self.has_blank_sector(offset, next)?;
+        if let Some(next) = end.next_valid_offset {
+            end.has_zeroed_sector = self.has_zeroed_sector(offset, next)?;
         }
         Ok(end)
     }
 
     /// What is known of the entry at `offset`, which is not whole.
-    fn broken(&self, offset: u64) -> Result<Broken, StorageError> {
-        let mut bytes = [0; HEAD + entry::HEADER];
+    fn read_torn_entry(&self, offset: u64) -> Result<TornEntry, StorageError> {
+        let mut bytes = [0; PREFIX_LEN + entry::TXN_HEADER_LEN];
         let filled = read_full(&*self.file, &mut bytes, offset)
             .map_err(StorageError::io("read", &self.path))?;
-        let mut head = [0; HEAD];
-        head.copy_from_slice(&bytes[..HEAD]);
-        let head = Head::read(&head);
+        let mut prefix = [0; PREFIX_LEN];
+        prefix.copy_from_slice(&bytes[..PREFIX_LEN]);
+        let prefix = EntryPrefix::parse(&prefix);
         // Rubbish does not look like this: a checksum has 32 bits of 64, and the zxid is the next.
-        let is_begun = filled == bytes.len()
-            && head.checksum <= u64::from(u32::MAX)
-            && entry::zxid(&bytes[HEAD..]).is_some_and(|zxid| {
-                entry::follows(self.last, zxid) || (self.last == Zxid(0) && zxid > self.last)
+        let is_plausible = filled == bytes.len()
+            && prefix.checksum <= u64::from(u32::MAX)
+            && entry::zxid(&bytes[PREFIX_LEN..]).is_some_and(|zxid| {
+                entry::is_successor(self.last_zxid, zxid)
+                    || (self.last_zxid == Zxid(0) && zxid > self.last_zxid)
             });
-        let claimed = u64::from(head.length) + OVERHEAD as u64;
-        Ok(Broken {
+        let claimed_len = u64::from(prefix.length) + OVERHEAD_BYTES as u64;
+        Ok(TornEntry {
             offset,
-            end: offset + if is_begun { claimed } else { 0 },
-            head,
-            sum: Adler32::new(),
-            summed: offset + HEAD as u64,
-            looked_at: 0,
+            end: offset + if is_plausible { claimed_len } else { 0 },
+            prefix,
+            checksum: Adler32::new(),
+            checksummed_to: offset + PREFIX_LEN as u64,
+            scanned_bytes: 0,
         })
     }
 
     /// The first whole entry that begins in `bytes`, which stand at `start`, behind the one that is broken.
-    fn find_entry(
+    fn find_valid_entry(
         &self,
         bytes: &[u8],
         start: u64,
-        broken: &mut Broken,
+        torn: &mut TornEntry,
     ) -> Result<Option<u64>, StorageError> {
-        for (at, window) in bytes.windows(HEAD).enumerate() {
-            let offset = start + at as u64;
-            if window[..4] != [0; 4] || offset <= broken.offset {
+        for (index, window) in bytes.windows(PREFIX_LEN).enumerate() {
+            let offset = start + index as u64;
+            if window[..4] != [0; 4] || offset <= torn.offset {
                 continue;
             }
-            let mut head = [0; HEAD];
-            head.copy_from_slice(window);
-            let head = Head::read(&head);
-            let length = u64::from(head.length);
-            if length < entry::HEADER as u64 || offset + length + OVERHEAD as u64 > self.size {
+            let mut prefix = [0; PREFIX_LEN];
+            prefix.copy_from_slice(window);
+            let prefix = EntryPrefix::parse(&prefix);
+            let length = u64::from(prefix.length);
+            if length < entry::TXN_HEADER_LEN as u64
+                || offset + length + OVERHEAD_BYTES as u64 > self.size
+            {
                 continue;
             }
             // The end mark is tested before the payload is read: it rules out nearly all.
-            let mut mark = [0];
-            read_full(&*self.file, &mut mark, offset + HEAD as u64 + length)
-                .map_err(StorageError::io("read", &self.path))?;
-            if mark[0] != entry::END || !self.is_behind(broken, offset)? {
+            let mut marker = [0];
+            read_full(
+                &*self.file,
+                &mut marker,
+                offset + PREFIX_LEN as u64 + length,
+            )
+            .map_err(StorageError::io("read", &self.path))?;
+            if marker[0] != entry::END_OF_RECORD || !self.is_past_torn_entry(torn, offset)? {
                 continue;
             }
-            broken.looked_at += length;
-            if broken.looked_at > LOOKED_AT {
+            torn.scanned_bytes += length;
+            if torn.scanned_bytes > MAX_SCAN_BYTES {
                 return Ok(Some(offset));
             }
-            let mut payload = vec![0; head.length as usize];
-            read_full(&*self.file, &mut payload, offset + HEAD as u64)
+            let mut payload = vec![0; prefix.length as usize];
+            read_full(&*self.file, &mut payload, offset + PREFIX_LEN as u64)
                 .map_err(StorageError::io("read", &self.path))?;
-            if head.fits(&payload) && entry::zxid(&payload).is_some_and(|zxid| zxid > self.last) {
+            if prefix.checksum_matches(&payload)
+                && entry::zxid(&payload).is_some_and(|zxid| zxid > self.last_zxid)
+            {
                 return Ok(Some(offset));
             }
         }
@@ -330,43 +345,44 @@ impl LogReader {
     }
 
     /// Whether an entry at `offset` would be behind the broken one, not in its data.
-    fn is_behind(&self, broken: &mut Broken, offset: u64) -> Result<bool, StorageError> {
-        if offset >= broken.end {
+    fn is_past_torn_entry(&self, torn: &mut TornEntry, offset: u64) -> Result<bool, StorageError> {
+        if offset >= torn.end {
             return Ok(true);
         }
         // Behind the payload comes the end mark.
-        let Some(end) = (offset - 1).checked_sub(broken.summed) else {
+        let Some(end) = (offset - 1).checked_sub(torn.checksummed_to) else {
             return Ok(false);
         };
-        let mut more = vec![0; end as usize + 1];
-        read_full(&*self.file, &mut more, broken.summed)
+        let mut bytes = vec![0; end as usize + 1];
+        read_full(&*self.file, &mut bytes, torn.checksummed_to)
             .map_err(StorageError::io("read", &self.path))?;
-        let mark = more.pop();
-        broken.sum.write(&more);
-        broken.summed = offset - 1;
-        Ok(mark == Some(entry::END) && u64::from(broken.sum.finish()) == broken.head.checksum)
+        let marker = bytes.pop();
+        torn.checksum.write(&bytes);
+        torn.checksummed_to = offset - 1;
+        Ok(marker == Some(entry::END_OF_RECORD)
+            && u64::from(torn.checksum.finish()) == torn.prefix.checksum)
     }
 
-    fn has_blank_sector(&self, from: u64, to: u64) -> Result<bool, StorageError> {
-        let mut sector = [0; SECTOR as usize];
-        let mut at = from.next_multiple_of(SECTOR);
+    fn has_zeroed_sector(&self, from: u64, to: u64) -> Result<bool, StorageError> {
+        let mut sector = [0; SECTOR_BYTES as usize];
+        let mut offset = from.next_multiple_of(SECTOR_BYTES);
         // The group began within a sector that holds older entries: what it was to put there is blank. An entry's first
         // four bytes are zeros anyway and prove nothing.
-        let begun = (at - from) as usize;
-        if begun > 4 {
-            read_full(&*self.file, &mut sector[..begun], from)
+        let partial_len = (offset - from) as usize;
+        if partial_len > 4 {
+            read_full(&*self.file, &mut sector[..partial_len], from)
                 .map_err(StorageError::io("read", &self.path))?;
-            if sector[..begun].iter().all(|byte| *byte == 0) {
+            if sector[..partial_len].iter().all(|byte| *byte == 0) {
                 return Ok(true);
             }
         }
-        while at + SECTOR <= to.next_multiple_of(SECTOR) {
-            let filled = read_full(&*self.file, &mut sector, at)
+        while offset + SECTOR_BYTES <= to.next_multiple_of(SECTOR_BYTES) {
+            let filled = read_full(&*self.file, &mut sector, offset)
                 .map_err(StorageError::io("read", &self.path))?;
-            if filled == sector.len() && sector == [0; SECTOR as usize] {
+            if filled == sector.len() && sector == [0; SECTOR_BYTES as usize] {
                 return Ok(true);
             }
-            at += SECTOR;
+            offset += SECTOR_BYTES;
         }
         Ok(false)
     }

@@ -12,36 +12,36 @@ use zk_proto::txn::decode_txn;
 use super::Restore;
 use super::disk::{Disk, read_full};
 use super::entry;
-use super::error::{Damage, StorageError};
+use super::error::{Corruption, StorageError};
 use super::reader::{LogEnd, LogEntry, LogReader};
-use super::recover::{RecoverOptions, Warning};
-use super::txn_log::UNFORCED_MAX;
+use super::recover::{RecoverOptions, RecoveryWarning};
+use super::txn_log::MAX_UNSYNCED_BYTES;
 
 /// Entries handed from thread to thread at a time.
 const BATCH_ENTRIES: usize = 2048;
 /// Or so many bytes of payload.
 const BATCH_BYTES: usize = 1 << 20;
 /// Batches that may wait between the threads.
-const BATCHES_AHEAD: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Some entries of one file, and how it ends if these are its last.
 struct Batch {
-    file: usize,
+    file_index: usize,
     entries: Vec<LogEntry>,
     end: Option<LogEnd>,
 }
 
 /// Reads files one after another.
-struct Source<'a> {
+struct BatchReader<'a> {
     disk: &'a dyn Disk,
     files: &'a [PathBuf],
-    file: usize,
+    file_index: usize,
     reader: Option<LogReader>,
 }
 
-impl Source<'_> {
+impl BatchReader<'_> {
     fn next_batch(&mut self) -> Result<Option<Batch>, StorageError> {
-        let Some(path) = self.files.get(self.file) else {
+        let Some(path) = self.files.get(self.file_index) else {
             return Ok(None);
         };
         let mut reader = match self.reader.take() {
@@ -49,7 +49,7 @@ impl Source<'_> {
             None => LogReader::open(self.disk, path)?,
         };
         let mut batch = Batch {
-            file: self.file,
+            file_index: self.file_index,
             entries: Vec::new(),
             end: None,
         };
@@ -62,7 +62,7 @@ impl Source<'_> {
                 }
                 Ok(None) => {
                     batch.end = reader.end();
-                    self.file += 1;
+                    self.file_index += 1;
                     return Ok(Some(batch));
                 }
                 Err(error) => return Err(error),
@@ -80,26 +80,26 @@ pub(crate) struct Replay<'a, R: ?Sized> {
     pub(crate) files: &'a [PathBuf],
     pub(crate) options: &'a RecoverOptions,
     /// Replay starts above it.
-    pub(crate) snapshot: Zxid,
+    pub(crate) snapshot_zxid: Zxid,
     pub(crate) restore: &'a mut R,
     /// The last transaction that is in the database.
-    pub(crate) last: Zxid,
+    pub(crate) last_zxid: Zxid,
     pub(crate) count: u64,
     pub(crate) bytes: u64,
     /// Where the last entry seen of the present file begins.
-    pub(crate) entry_at: u64,
+    pub(crate) last_entry_offset: u64,
     /// Damaged snapshots that the history must pass through.
-    pub(crate) must_see: Vec<Zxid>,
-    pub(crate) warnings: Vec<Warning>,
+    pub(crate) required_zxids: Vec<Zxid>,
+    pub(crate) warnings: Vec<RecoveryWarning>,
 }
 
 impl<R: Restore + ?Sized> Replay<'_, R> {
     /// Replays all files.
     pub(crate) fn run(&mut self) -> Result<(), StorageError> {
-        let mut source = Source {
+        let mut source = BatchReader {
             disk: self.disk,
             files: self.files,
-            file: 0,
+            file_index: 0,
             reader: None,
         };
         // A short log is not worth a thread.
@@ -107,25 +107,25 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         let Some(first) = first else {
             return Ok(());
         };
-        let short = first.end.is_some() && self.files.len() == 1;
-        self.batch(first)?;
-        if short {
+        let is_single_batch = first.end.is_some() && self.files.len() == 1;
+        self.replay_batch(first)?;
+        if is_single_batch {
             return Ok(());
         }
-        let (sender, batches) = sync_channel(BATCHES_AHEAD);
+        let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
         std::thread::scope(|scope| {
             std::thread::Builder::new()
                 .name("zk-log-read".to_owned())
                 .spawn_scoped(scope, move || {
                     loop {
                         let batch = source.next_batch().transpose();
-                        let last = !matches!(&batch, Some(Ok(_)));
+                        let is_last = !matches!(&batch, Some(Ok(_)));
                         if let Some(batch) = batch
                             && sender.send(batch).is_err()
                         {
                             break;
                         }
-                        if last {
+                        if is_last {
                             break;
                         }
                     }
@@ -134,94 +134,99 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
             // Owned here, so that it is gone, and the reader with it, when damage ends the loop.
             let batches = batches;
             for batch in &batches {
-                self.batch(batch?)?;
+                self.replay_batch(batch?)?;
             }
             Ok(())
         })
     }
 
-    fn batch(&mut self, batch: Batch) -> Result<(), StorageError> {
-        let path = &self.files[batch.file];
-        for entry in &batch.entries {
-            self.entry(path, entry)?;
+    fn replay_batch(&mut self, replay_batch: Batch) -> Result<(), StorageError> {
+        let path = &self.files[replay_batch.file_index];
+        for entry in &replay_batch.entries {
+            self.replay_entry(path, entry)?;
         }
-        if let Some(end) = batch.end {
-            self.file_end(path, end, batch.file + 1 == self.files.len())?;
+        if let Some(end) = replay_batch.end {
+            self.on_file_end(path, end, replay_batch.file_index + 1 == self.files.len())?;
         }
         Ok(())
     }
 
-    fn entry(&mut self, path: &Path, entry: &LogEntry) -> Result<(), StorageError> {
-        self.entry_at = entry.offset;
+    fn replay_entry(&mut self, path: &Path, replay_entry: &LogEntry) -> Result<(), StorageError> {
+        self.last_entry_offset = replay_entry.offset;
         // The snapshot has it. Below a snapshot holes are legitimate: the leader may have sent one over them.
-        if entry.zxid <= self.snapshot && self.last == self.snapshot {
+        if replay_entry.zxid <= self.snapshot_zxid && self.last_zxid == self.snapshot_zxid {
             return Ok(());
         }
-        if entry.zxid < self.last {
-            let previous = self.last;
-            return Err(StorageError::damaged(
+        if replay_entry.zxid < self.last_zxid {
+            let previous = self.last_zxid;
+            return Err(StorageError::corrupt(
                 path,
-                entry.offset,
-                Damage::Order { previous },
+                replay_entry.offset,
+                Corruption::ZxidOutOfOrder { previous },
             ));
         }
         // A request that does not decode is logged by 3.9 as an error under the zxid of the transaction before it.
-        if entry.zxid != self.last && !entry::follows(self.last, entry.zxid) {
-            return Err(StorageError::Hole {
+        if replay_entry.zxid != self.last_zxid
+            && !entry::is_successor(self.last_zxid, replay_entry.zxid)
+        {
+            return Err(StorageError::ZxidGap {
                 file: path.to_owned(),
-                offset: entry.offset,
-                previous: self.last,
-                found: entry.zxid,
+                offset: replay_entry.offset,
+                previous: self.last_zxid,
+                found: replay_entry.zxid,
             });
         }
-        let damaged = |damage: Damage| StorageError::damaged(path, entry.offset, damage);
+        let corrupt =
+            |corruption: Corruption| StorageError::corrupt(path, replay_entry.offset, corruption);
         let (header, txn, digest) =
-            decode_txn(&entry.payload).map_err(|error| damaged(error.into()))?;
+            decode_txn(&replay_entry.payload).map_err(|error| corrupt(error.into()))?;
         self.restore
-            .txn(&header, &txn, digest)
-            .map_err(|error| damaged(error.into()))?;
-        self.last = entry.zxid;
+            .replay_txn(&header, &txn, digest)
+            .map_err(|error| corrupt(error.into()))?;
+        self.last_zxid = replay_entry.zxid;
         self.count += 1;
-        self.bytes += (entry.payload.len() + entry::OVERHEAD) as u64;
-        self.must_see.retain(|zxid| *zxid != entry.zxid);
+        self.bytes += (replay_entry.payload.len() + entry::OVERHEAD_BYTES) as u64;
+        self.required_zxids
+            .retain(|zxid| *zxid != replay_entry.zxid);
         Ok(())
     }
 
     /// Section 2, "Our rule": a torn end of the last file is what a crash leaves; damage before whole entries is not.
-    fn file_end(&mut self, path: &Path, end: LogEnd, last: bool) -> Result<(), StorageError> {
-        if let Some(next) = end.next_whole {
+    fn on_file_end(&mut self, path: &Path, end: LogEnd, is_last: bool) -> Result<(), StorageError> {
+        if let Some(next) = end.next_valid_offset {
             // A power cut may lose any sector of the last, unforced group and keep others behind it. That, and nothing
             // acknowledged, is what may be dropped here.
-            let unforced =
-                last && end.blank_sector && end.data_end - end.offset <= 2 * UNFORCED_MAX;
-            if !unforced {
-                return Err(StorageError::damaged(
+            let is_unsynced_tail = is_last
+                && end.has_zeroed_sector
+                && end.data_end - end.offset <= 2 * MAX_UNSYNCED_BYTES;
+            if !is_unsynced_tail {
+                return Err(StorageError::corrupt(
                     path,
                     end.offset,
-                    Damage::Torn { next },
+                    Corruption::TornEntry { next },
                 ));
             }
         }
         if end.offset == 0 {
-            self.warn(Warning::Headless {
+            self.warn(RecoveryWarning::MissingHeader {
                 file: path.to_owned(),
             });
-            if last && self.options.repair {
+            if is_last && self.options.repair {
                 self.disk
                     .remove(path)
                     .map_err(StorageError::io("remove", path))?;
             }
         } else if end.torn {
-            self.warn(Warning::TornTail {
+            self.warn(RecoveryWarning::TornTail {
                 file: path.to_owned(),
                 offset: end.offset,
                 bytes: end.data_end - end.offset,
             });
         }
         if self.options.repair && end.offset > 0 {
-            self.settle(path, &end, last)?;
+            self.make_durable(path, &end, is_last)?;
         }
-        self.entry_at = 0;
+        self.last_entry_offset = 0;
         Ok(())
     }
 
@@ -232,19 +237,22 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
     /// clean). A power cut would then take them from under the next log file and leave a hole. So all that can have been
     /// unforced in the last file is written over with itself, which makes it dirty again, and forced. So is its size: whatever a cut has taken away
     /// would come back before the next log file.
-    fn settle(&self, path: &Path, end: &LogEnd, last: bool) -> Result<(), StorageError> {
+    fn make_durable(&self, path: &Path, end: &LogEnd, is_last: bool) -> Result<(), StorageError> {
         let file = self
             .disk
             .open(path, true)
             .map_err(StorageError::io("open", path))?;
-        if last {
+        if is_last {
             let size = file.size().map_err(StorageError::io("read", path))?;
             let size = if end.torn { end.offset } else { size };
             // The same size again would change nothing.
             file.set_size(size + 1)
                 .and_then(|()| file.set_size(size))
                 .map_err(StorageError::io("cut", path))?;
-            let from = end.offset.saturating_sub(UNFORCED_MAX).min(self.entry_at);
+            let from = end
+                .offset
+                .saturating_sub(MAX_UNSYNCED_BYTES)
+                .min(self.last_entry_offset);
             let length = usize::try_from(end.offset - from)
                 .map_err(|error| StorageError::io("read", path)(io::Error::other(error)))?;
             let mut tail = vec![0; length];
@@ -262,7 +270,7 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         file.sync().map_err(StorageError::io("force", path))
     }
 
-    fn warn(&mut self, warning: Warning) {
+    fn warn(&mut self, warning: RecoveryWarning) {
         tracing::warn!("{warning}");
         self.warnings.push(warning);
     }

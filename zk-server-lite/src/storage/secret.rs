@@ -10,16 +10,16 @@ use super::disk::{self, Disk};
 use super::error::StorageError;
 use crate::Secret;
 
-const NAME: &str = "session-secret";
-const TEMPORARY: &str = "session-secret.new";
-const LENGTH: usize = 32;
+const SECRET_FILE: &str = "session-secret";
+const TEMP_SECRET_FILE: &str = "session-secret.new";
+const SECRET_LEN: usize = 32;
 
 /// Returns a new secret that is stored nowhere, for a server without a directory.
 ///
 /// # Errors
 /// When the operating system provides no randomness.
 pub fn random_session_secret() -> io::Result<Secret> {
-    let mut bytes = [0; LENGTH];
+    let mut bytes = [0; SECRET_LEN];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes.into())
 }
@@ -29,9 +29,9 @@ pub fn random_session_secret() -> io::Result<Secret> {
 /// # Errors
 /// When the file cannot be read or created, or holds something else.
 pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, StorageError> {
-    let path = dir.join(NAME);
-    match disk::read_small(disk, &path, LENGTH + 1) {
-        Ok(bytes) => <[u8; LENGTH]>::try_from(bytes)
+    let path = dir.join(SECRET_FILE);
+    match disk::read_small_file(disk, &path, SECRET_LEN + 1) {
+        Ok(bytes) => <[u8; SECRET_LEN]>::try_from(bytes)
             .map(Secret::from)
             .map_err(|_| StorageError::Malformed {
                 file: path,
@@ -40,7 +40,7 @@ pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, Storag
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let secret =
                 random_session_secret().map_err(StorageError::io("draw a secret for", &path))?;
-            disk::replace_small(disk, &path, &dir.join(TEMPORARY), secret.expose())
+            disk::write_atomically(disk, &path, &dir.join(TEMP_SECRET_FILE), secret.expose())
                 .map_err(StorageError::io("write", &path))?;
             Ok(secret)
         }

@@ -14,7 +14,7 @@ use zk_proto::Zxid;
 use zk_proto::jute::{Encode, put_count, put_long, put_ustring};
 use zk_proto::txn::{AclEntry, FileHeader, SessionEntry, SnapshotDigest};
 
-use super::compression::{Compression, Pack};
+use super::compression::{CompressingWriter, Compression};
 use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::names;
@@ -26,8 +26,8 @@ pub struct SnapshotWriter {
     zxid: Zxid,
     compression: Compression,
     file: Arc<dyn DiskFile>,
-    pack: Option<Pack>,
-    seal: Adler32,
+    writer: Option<CompressingWriter>,
+    checksum: Adler32,
     bytes: u64,
     finished: bool,
 }
@@ -44,7 +44,7 @@ impl SnapshotWriter {
         zxid: Zxid,
         compression: Compression,
     ) -> Result<Self, StorageError> {
-        let path = dir.join(names::UNBORN_SNAPSHOT);
+        let path = dir.join(names::TEMP_SNAPSHOT);
         let file = disk
             .create(&path)
             .map_err(StorageError::io("create", &path))?;
@@ -53,9 +53,9 @@ impl SnapshotWriter {
             dir: dir.to_owned(),
             zxid,
             compression,
-            pack: Some(Pack::new(Arc::clone(&file), compression)),
+            writer: Some(CompressingWriter::new(Arc::clone(&file), compression)),
             file,
-            seal: Adler32::new(),
+            checksum: Adler32::new(),
             bytes: 0,
             finished: false,
         };
@@ -69,27 +69,28 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// When they cannot be written.
-    pub fn write_maps(
+    pub fn write_sessions_and_acls(
         &mut self,
         sessions: &[SessionEntry],
         acls: &[AclEntry],
     ) -> Result<(), StorageError> {
         let mut out = BytesMut::new();
-        encode_maps(sessions, acls, &mut out);
+        encode_sessions_and_acls(sessions, acls, &mut out);
         self.write(&out)
     }
 
-    /// Writes encoded bytes: the maps if [`write_maps`](Self::write_maps) was not used, then nodes, parents first,
+    /// Writes encoded bytes: the maps if [`write_sessions_and_acls`](Self::write_sessions_and_acls) was not used, then nodes, parents first,
     /// and the path `/` that ends the tree.
     ///
     /// # Errors
     /// When they cannot be written.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.seal.write(bytes);
+        self.checksum.write(bytes);
         self.bytes += bytes.len() as u64;
-        let path = self.dir.join(names::UNBORN_SNAPSHOT);
-        if let Some(pack) = &mut self.pack {
-            pack.write_all(bytes)
+        let path = self.dir.join(names::TEMP_SNAPSHOT);
+        if let Some(writer) = &mut self.writer {
+            writer
+                .write_all(bytes)
                 .map_err(StorageError::io("write", &path))?;
         }
         Ok(())
@@ -107,24 +108,26 @@ impl SnapshotWriter {
     /// # Errors
     /// When it cannot be made durable. There is then no snapshot, and the ones before it still count.
     pub fn finish(mut self, digest: Option<SnapshotDigest>) -> Result<PathBuf, StorageError> {
-        self.seal()?;
+        self.write_seal()?;
         if let Some(digest) = digest {
             let mut out = BytesMut::new();
             digest.encode(&mut out);
             self.write(&out)?;
-            self.seal()?;
+            self.write_seal()?;
         }
-        let unborn = self.dir.join(names::UNBORN_SNAPSHOT);
-        if let Some(pack) = self.pack.take() {
-            pack.finish().map_err(StorageError::io("write", &unborn))?;
+        let temp_path = self.dir.join(names::TEMP_SNAPSHOT);
+        if let Some(writer) = self.writer.take() {
+            writer
+                .finish()
+                .map_err(StorageError::io("write", &temp_path))?;
         }
         self.file
             .sync()
-            .map_err(StorageError::io("force", &unborn))?;
+            .map_err(StorageError::io("force", &temp_path))?;
         let path = self.dir.join(names::snapshot(self.zxid, self.compression));
         self.disk
-            .rename(&unborn, &path)
-            .map_err(StorageError::io("rename", &unborn))?;
+            .rename(&temp_path, &path)
+            .map_err(StorageError::io("rename", &temp_path))?;
         self.finished = true;
         self.disk
             .sync_dir(&self.dir)
@@ -132,22 +135,22 @@ impl SnapshotWriter {
         // Packed in another way it has another name, and nobody could say which of the two counts.
         let listed = self.disk.list(&self.dir);
         for name in listed.map_err(StorageError::io("list", &self.dir))? {
-            if names::parse_snapshot(&name)
-                .is_some_and(|(zxid, packed)| zxid == self.zxid && packed != self.compression)
-            {
-                let former = self.dir.join(name);
+            if names::parse_snapshot(&name).is_some_and(|(zxid, compression)| {
+                zxid == self.zxid && compression != self.compression
+            }) {
+                let duplicate = self.dir.join(name);
                 self.disk
-                    .remove(&former)
-                    .map_err(StorageError::io("remove", &former))?;
+                    .remove(&duplicate)
+                    .map_err(StorageError::io("remove", &duplicate))?;
             }
         }
         Ok(path)
     }
 
     /// Writes the checksum of all bytes before it, and the mark behind each checksum.
-    fn seal(&mut self) -> Result<(), StorageError> {
+    fn write_seal(&mut self) -> Result<(), StorageError> {
         let mut out = BytesMut::new();
-        put_long(&mut out, i64::from(self.seal.finish()));
+        put_long(&mut out, i64::from(self.checksum.finish()));
         put_ustring(&mut out, Some("/"));
         self.write(&out)
     }
@@ -165,7 +168,7 @@ impl fmt::Debug for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        let path = self.dir.join(names::UNBORN_SNAPSHOT);
+        let path = self.dir.join(names::TEMP_SNAPSHOT);
         if !self.finished
             && let Err(error) = self.disk.remove(&path)
         {
@@ -176,7 +179,7 @@ impl Drop for SnapshotWriter {
 }
 
 /// Encodes what stands before the nodes: the session table, then the ACL map.
-pub fn encode_maps(sessions: &[SessionEntry], acls: &[AclEntry], out: &mut BytesMut) {
+pub fn encode_sessions_and_acls(sessions: &[SessionEntry], acls: &[AclEntry], out: &mut BytesMut) {
     put_count(out, sessions.len());
     for session in sessions {
         session.encode(out);

@@ -20,18 +20,18 @@ pub fn truncate(disk: &dyn Disk, log_dir: &Path, zxid: Zxid) -> Result<Zxid, Sto
         .list(log_dir)
         .map_err(StorageError::io("list", log_dir))?
         .into_iter()
-        .filter_map(|name| names::parse_log(&name).map(|first| (first, name)))
+        .filter_map(|name| names::parse_log(&name).map(|first_zxid| (first_zxid, name)))
         .collect();
     logs.sort_unstable();
-    let nothing = || StorageError::NothingToKeep {
+    let out_of_range = || StorageError::TruncateBeforeLogStart {
         dir: log_dir.to_owned(),
         zxid,
     };
-    let cut = logs
+    let last_kept_index = logs
         .iter()
-        .rposition(|(first, _)| *first <= zxid)
-        .ok_or_else(nothing)?;
-    let path = log_dir.join(&logs[cut].1);
+        .rposition(|(first_zxid, _)| *first_zxid <= zxid)
+        .ok_or_else(out_of_range)?;
+    let path = log_dir.join(&logs[last_kept_index].1);
     let mut reader = LogReader::open(disk, &path)?;
     let mut last = None;
     let mut size = FileHeader::LENGTH as u64;
@@ -41,11 +41,11 @@ pub fn truncate(disk: &dyn Disk, log_dir: &Path, zxid: Zxid) -> Result<Zxid, Sto
             break;
         }
         last = Some(entry.zxid);
-        size = entry.offset + (entry.payload.len() + super::entry::OVERHEAD) as u64;
+        size = entry.offset + (entry.payload.len() + super::entry::OVERHEAD_BYTES) as u64;
     }
-    let last = last.ok_or_else(nothing)?;
+    let last = last.ok_or_else(out_of_range)?;
     // The newest files first: a crash in between leaves a history without a hole.
-    for (_, name) in logs[cut + 1..].iter().rev() {
+    for (_, name) in logs[last_kept_index + 1..].iter().rev() {
         let path = log_dir.join(name);
         disk.remove(&path)
             .map_err(StorageError::io("remove", &path))?;

@@ -8,7 +8,7 @@
 //!   meets a log it would refuse.
 //! * After a failed write or force nothing is written any more: what the failed call covered may or may not be on disk,
 //!   and a later success would not say which (fail-stop).
-//! * Never more than [`UNFORCED_MAX`] bytes (or one entry) are written and not forced, which bounds what a torn group
+//! * Never more than [`MAX_UNSYNCED_BYTES`] bytes (or one entry) are written and not forced, which bounds what a torn group
 //!   can leave behind.
 //! * After a start a new file is begun, as Java does: a torn tail is never written over.
 
@@ -29,16 +29,16 @@ use super::preallocate::Preallocator;
 use crate::summary::Summary;
 
 /// Bytes that may be written and not forced.
-pub(crate) const UNFORCED_MAX: u64 = 1 << 20;
+pub(crate) const MAX_UNSYNCED_BYTES: u64 = 1 << 20;
 /// The group buffer is given back above this.
-const BUFFER_KEPT: usize = 4 << 20;
+const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
 
 /// How the log is written. The names in quotes are those of `zoo.cfg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
     /// `preAllocSize`, in bytes: the largest zero-filled segment. 0: files just grow. Default 64 MiB.
     pub preallocate: u64,
-    /// `forceSync`: whether [`TxnLog::force`] reaches the disk. Default true. When false nothing is zero-filled ahead
+    /// `forceSync`: whether [`TxnLog::fsync`] reaches the disk. Default true. When false nothing is zero-filled ahead
     /// either: only a forced write gains by it.
     pub force_sync: bool,
     /// `txnLogSizeLimitInKb`, in bytes: a file that is longer after a force is the last of its own. 0: no limit.
@@ -63,9 +63,9 @@ struct Segment {
     /// Where the next entry goes.
     position: u64,
     /// Bytes that hold zeros or entries: appending below this does not make the file grow.
-    filled: u64,
+    allocated: u64,
     /// Bytes written since the last force.
-    unforced: u64,
+    unsynced: u64,
 }
 
 /// Appends transactions to the log of a directory.
@@ -79,7 +79,7 @@ struct Segment {
 /// let mut log = TxnLog::open(Arc::new(RealDisk), dir.path().to_owned(), LogOptions::default())?;
 /// # let first_payload = [0; 32]; let second_payload = [0; 32];
 /// log.append([(Zxid(1), &first_payload[..]), (Zxid(2), &second_payload[..])])?;
-/// log.force()?; // only now may transactions 1 and 2 be acknowledged
+/// log.fsync()?; // only now may transactions 1 and 2 be acknowledged
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -87,11 +87,11 @@ pub struct TxnLog {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: LogOptions,
-    ahead: Option<Preallocator>,
+    preallocator: Option<Preallocator>,
     segment: Option<Segment>,
-    group: Vec<u8>,
+    batch_buf: Vec<u8>,
     bytes_since_roll: u64,
-    stopped: bool,
+    failed: bool,
     fsync_times: Arc<Summary>,
 }
 
@@ -107,7 +107,7 @@ impl TxnLog {
         dir: PathBuf,
         options: LogOptions,
     ) -> Result<Self, StorageError> {
-        let ahead = if options.preallocate > 0 && options.force_sync {
+        let preallocator = if options.preallocate > 0 && options.force_sync {
             Some(
                 Preallocator::start(Arc::clone(&disk), &dir, options.preallocate)
                     .map_err(StorageError::io("start a thread for", &dir))?,
@@ -119,11 +119,11 @@ impl TxnLog {
             disk,
             dir,
             options,
-            ahead,
+            preallocator,
             segment: None,
-            group: Vec::new(),
+            batch_buf: Vec::new(),
             bytes_since_roll: 0,
-            stopped: false,
+            failed: false,
             fsync_times: Arc::default(),
         })
     }
@@ -134,37 +134,38 @@ impl TxnLog {
     }
 
     /// Writes a group of transactions, in order of their zxids, with one write (several when it is larger than 1 MiB).
-    /// They are durable after the next [`force`](Self::force).
+    /// They are durable after the next [`fsync`](Self::fsync).
     ///
     /// # Errors
     /// When the group may not be on disk whole; the log has then stopped for good.
     pub fn append<'a>(
         &mut self,
-        group: impl IntoIterator<Item = (Zxid, &'a [u8])>,
+        batch: impl IntoIterator<Item = (Zxid, &'a [u8])>,
     ) -> Result<(), StorageError> {
-        self.check_stopped()?;
-        self.group.clear();
-        let mut first = None;
-        for (zxid, payload) in group {
-            if first.is_some()
-                && (self.group.len() + payload.len() + entry::OVERHEAD) as u64 > UNFORCED_MAX
+        self.check_not_failed()?;
+        self.batch_buf.clear();
+        let mut first_zxid = None;
+        for (zxid, payload) in batch {
+            if first_zxid.is_some()
+                && (self.batch_buf.len() + payload.len() + entry::OVERHEAD_BYTES) as u64
+                    > MAX_UNSYNCED_BYTES
             {
-                self.guarded(|log| log.write_group(first.take()))?;
+                self.fail_on_error(|log| log.write_batch(first_zxid.take()))?;
             }
-            first.get_or_insert(zxid);
-            entry::put(&mut self.group, payload);
+            first_zxid.get_or_insert(zxid);
+            entry::encode(&mut self.batch_buf, payload);
         }
-        self.guarded(|log| log.write_group(first))
+        self.fail_on_error(|log| log.write_batch(first_zxid))
     }
 
     /// Makes everything appended durable. Does nothing when it is, or with `forceSync=no`.
     ///
     /// # Errors
     /// When it may not be durable; the log has then stopped for good.
-    pub fn force(&mut self) -> Result<(), StorageError> {
-        self.check_stopped()?;
-        self.guarded(|log| {
-            log.force_segment()?;
+    pub fn fsync(&mut self) -> Result<(), StorageError> {
+        self.check_not_failed()?;
+        self.fail_on_error(|log| {
+            log.fsync_segment()?;
             let limit = log.options.size_limit;
             if limit > 0
                 && log
@@ -183,12 +184,12 @@ impl TxnLog {
     /// # Errors
     /// When what was appended may not be durable; the log has then stopped for good.
     pub fn roll(&mut self) -> Result<(), StorageError> {
-        self.check_stopped()?;
+        self.check_not_failed()?;
         let written = std::mem::take(&mut self.bytes_since_roll);
-        if let Some(ahead) = &mut self.ahead {
-            ahead.expect(written);
+        if let Some(preallocator) = &mut self.preallocator {
+            preallocator.set_bytes_per_snapshot(written);
         }
-        self.guarded(Self::finish_segment)
+        self.fail_on_error(Self::finish_segment)
     }
 
     /// Forces what was appended and cuts the zeros behind it: a clean stop. Dropping the log without it loses nothing that
@@ -197,7 +198,7 @@ impl TxnLog {
     /// # Errors
     /// When what was appended may not be durable.
     pub fn close(mut self) -> Result<(), StorageError> {
-        self.check_stopped()?;
+        self.check_not_failed()?;
         self.finish_segment()
     }
 
@@ -209,19 +210,21 @@ impl TxnLog {
 
     /// Whether a write or force failed: everything fails from then on.
     #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.stopped
+    pub fn has_failed(&self) -> bool {
+        self.failed
     }
 
     /// Whether a zero-filled segment is ready for when it is needed.
     #[must_use]
     pub fn has_spare(&self) -> bool {
-        self.ahead.as_ref().is_some_and(Preallocator::is_ready)
+        self.preallocator
+            .as_ref()
+            .is_some_and(Preallocator::is_ready)
     }
 
-    fn check_stopped(&self) -> Result<(), StorageError> {
-        if self.stopped {
-            return Err(StorageError::Stopped {
+    fn check_not_failed(&self) -> Result<(), StorageError> {
+        if self.failed {
+            return Err(StorageError::LogFailed {
                 dir: self.dir.clone(),
             });
         }
@@ -229,57 +232,60 @@ impl TxnLog {
     }
 
     /// Runs a step that, if it fails, must be the last.
-    fn guarded(
+    fn fail_on_error(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let done = step(self);
-        self.stopped |= done.is_err();
-        done
+        let result = step(self);
+        self.failed |= result.is_err();
+        result
     }
 
-    /// Writes `self.group`, whose first transaction is `first`.
-    fn write_group(&mut self, first: Option<Zxid>) -> Result<(), StorageError> {
-        let Some(first) = first else {
+    /// Writes `self.batch_buf`, whose first transaction is `first_zxid`.
+    fn write_batch(&mut self, first_zxid: Option<Zxid>) -> Result<(), StorageError> {
+        let Some(first_zxid) = first_zxid else {
             return Ok(());
         };
-        let length = self.group.len() as u64;
+        let length = self.batch_buf.len() as u64;
         self.bytes_since_roll += length;
         if let Some(segment) = &self.segment {
-            let full = segment.position + length > segment.filled;
-            let ready = self.ahead.as_ref().is_some_and(Preallocator::is_ready);
+            let full = segment.position + length > segment.allocated;
+            let ready = self
+                .preallocator
+                .as_ref()
+                .is_some_and(Preallocator::is_ready);
             if full && ready {
                 self.finish_segment()?;
-            } else if segment.unforced + length > UNFORCED_MAX && segment.unforced > 0 {
-                self.force_segment()?;
+            } else if segment.unsynced + length > MAX_UNSYNCED_BYTES && segment.unsynced > 0 {
+                self.fsync_segment()?;
             }
         }
         match &mut self.segment {
             Some(segment) => {
                 segment
                     .file
-                    .write_at(&self.group, segment.position)
+                    .write_at(&self.batch_buf, segment.position)
                     .map_err(StorageError::io("append to", &segment.path))?;
                 segment.position += length;
-                segment.unforced += length;
-                segment.filled = segment.filled.max(segment.position);
+                segment.unsynced += length;
+                segment.allocated = segment.allocated.max(segment.position);
             }
-            None => self.begin_segment(first)?,
+            None => self.start_segment(first_zxid)?,
         }
-        self.group.clear();
-        if self.group.capacity() > BUFFER_KEPT {
-            self.group = Vec::new();
+        self.batch_buf.clear();
+        if self.batch_buf.capacity() > MAX_RETAINED_BUFFER_BYTES {
+            self.batch_buf = Vec::new();
         }
         Ok(())
     }
 
-    /// Begins a file with its header and `self.group`, and gives it its name when both are safe.
-    fn begin_segment(&mut self, first: Zxid) -> Result<(), StorageError> {
-        let spare = self.ahead.as_ref().and_then(Preallocator::take);
-        let (unborn, file, filled) = match spare {
+    /// Begins a file with its header and `self.batch_buf`, and gives it its name when both are safe.
+    fn start_segment(&mut self, first_zxid: Zxid) -> Result<(), StorageError> {
+        let spare = self.preallocator.as_ref().and_then(Preallocator::take);
+        let (temp_path, file, allocated) = match spare {
             Some(spare) => (spare.path, spare.file, spare.size),
             None => {
-                let path = self.dir.join(names::UNBORN_LOG);
+                let path = self.dir.join(names::TEMP_LOG);
                 let file = self
                     .disk
                     .create(&path)
@@ -290,55 +296,56 @@ impl TxnLog {
         let mut header = BytesMut::with_capacity(FileHeader::LENGTH);
         FileHeader::LOG.encode(&mut header);
         // One write: the header goes in front of the group.
-        let mut start = Vec::with_capacity(header.len() + self.group.len());
-        start.extend_from_slice(&header);
-        start.extend_from_slice(&self.group);
-        file.write_at(&start, 0)
-            .map_err(StorageError::io("append to", &unborn))?;
+        let mut buf = Vec::with_capacity(header.len() + self.batch_buf.len());
+        buf.extend_from_slice(&header);
+        buf.extend_from_slice(&self.batch_buf);
+        file.write_at(&buf, 0)
+            .map_err(StorageError::io("append to", &temp_path))?;
         if self.options.force_sync {
-            timed_sync(&*file, &self.fsync_times).map_err(StorageError::io("force", &unborn))?;
+            timed_fsync(&*file, &self.fsync_times)
+                .map_err(StorageError::io("force", &temp_path))?;
         }
-        let path = self.dir.join(names::log(first));
+        let path = self.dir.join(names::log(first_zxid));
         self.disk
-            .rename(&unborn, &path)
-            .map_err(StorageError::io("rename", &unborn))?;
+            .rename(&temp_path, &path)
+            .map_err(StorageError::io("rename", &temp_path))?;
         if self.options.force_sync {
             self.disk
                 .sync_dir(&self.dir)
                 .map_err(StorageError::io("force", &self.dir))?;
         }
-        if let Some(ahead) = &self.ahead {
-            ahead.order(self.bytes_since_roll);
+        if let Some(preallocator) = &self.preallocator {
+            preallocator.request_next(self.bytes_since_roll);
         }
-        let position = start.len() as u64;
+        let position = buf.len() as u64;
         self.segment = Some(Segment {
             path,
             file,
             position,
-            filled: filled.max(position),
-            unforced: 0,
+            allocated: allocated.max(position),
+            unsynced: 0,
         });
         Ok(())
     }
 
-    fn force_segment(&mut self) -> Result<(), StorageError> {
+    fn fsync_segment(&mut self) -> Result<(), StorageError> {
         if let Some(segment) = &mut self.segment
-            && segment.unforced > 0
+            && segment.unsynced > 0
         {
             if self.options.force_sync {
-                timed_sync(&*segment.file, &self.fsync_times)
+                timed_fsync(&*segment.file, &self.fsync_times)
                     .map_err(StorageError::io("force", &segment.path))?;
             }
-            segment.unforced = 0;
+            segment.unsynced = 0;
         }
         Ok(())
     }
 
     /// Forces the present file, cuts its zeros, and leaves it.
     fn finish_segment(&mut self) -> Result<(), StorageError> {
-        self.force_segment()?;
+        self.fsync_segment()?;
         if let Some(segment) = self.segment.take()
-            && segment.filled > segment.position
+            && segment.allocated > segment.position
             && let Err(error) = segment.file.set_size(segment.position)
         {
             // Zeros at the end mean nothing; they only take room.
@@ -348,7 +355,7 @@ impl TxnLog {
     }
 }
 
-fn timed_sync(file: &dyn DiskFile, times: &Summary) -> std::io::Result<()> {
+fn timed_fsync(file: &dyn DiskFile, times: &Summary) -> std::io::Result<()> {
     let start = Instant::now();
     let synced = file.sync();
     times.add(start.elapsed());

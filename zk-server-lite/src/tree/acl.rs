@@ -38,7 +38,7 @@ pub struct AclTable {
     lists: BTreeMap<u32, (Arc<[Acl]>, u32)>,
     /// For look-ups only; nothing iterates it.
     ids: HashMap<Arc<[Acl]>, u32>,
-    last: u32,
+    last_id: u32,
 }
 
 impl AclTable {
@@ -48,38 +48,38 @@ impl AclTable {
             return AclId::OPEN;
         }
         if let Some(&id) = self.ids.get(list) {
-            if let Some((_, uses)) = self.lists.get_mut(&id) {
-                *uses += 1;
+            if let Some((_, ref_count)) = self.lists.get_mut(&id) {
+                *ref_count += 1;
             }
             return AclId(id);
         }
         // Ids are not reused before all were used: a snapshot under way names them.
         loop {
-            self.last = self.last.wrapping_add(1);
-            if self.last != 0 && !self.lists.contains_key(&self.last) {
+            self.last_id = self.last_id.wrapping_add(1);
+            if self.last_id != 0 && !self.lists.contains_key(&self.last_id) {
                 break;
             }
         }
         let list: Arc<[Acl]> = list.into();
-        self.ids.insert(Arc::clone(&list), self.last);
-        self.lists.insert(self.last, (list, 1));
-        AclId(self.last)
+        self.ids.insert(Arc::clone(&list), self.last_id);
+        self.lists.insert(self.last_id, (list, 1));
+        AclId(self.last_id)
     }
 
     /// Counts a list as used once more.
     pub(super) fn retain(&mut self, id: AclId) {
-        if let Some((_, uses)) = self.lists.get_mut(&id.0) {
-            *uses += 1;
+        if let Some((_, ref_count)) = self.lists.get_mut(&id.0) {
+            *ref_count += 1;
         }
     }
 
     /// Counts a list as used once less; a list that nobody uses goes.
     pub fn release(&mut self, id: AclId) {
-        let Some((list, uses)) = self.lists.get_mut(&id.0) else {
+        let Some((list, ref_count)) = self.lists.get_mut(&id.0) else {
             return;
         };
-        *uses -= 1;
-        if *uses == 0 {
+        *ref_count -= 1;
+        if *ref_count == 0 {
             let list = Arc::clone(list);
             self.lists.remove(&id.0);
             self.ids.remove(&list);
@@ -97,7 +97,7 @@ impl AclTable {
 
     /// The list, shared with the table if it is there: most nodes are created with one of few lists.
     #[must_use]
-    pub fn shared(&self, list: &[Acl]) -> Arc<[Acl]> {
+    pub fn get_shared(&self, list: &[Acl]) -> Arc<[Acl]> {
         if is_open(list) {
             return open();
         }
@@ -118,15 +118,12 @@ impl AclTable {
 
     /// How many entries a list has.
     #[must_use]
-    pub fn length(&self, id: AclId) -> usize {
+    pub fn entry_count(&self, id: AclId) -> usize {
         self.lists.get(&id.0).map_or(1, |(list, _)| list.len())
     }
 
     /// Lists with their numbers, in order: those that come after one, or all.
-    pub(super) fn stored_after(
-        &self,
-        last: Option<u32>,
-    ) -> impl Iterator<Item = (u32, &Arc<[Acl]>)> {
+    pub(super) fn iter_after(&self, last: Option<u32>) -> impl Iterator<Item = (u32, &Arc<[Acl]>)> {
         let after = last.map_or(Bound::Unbounded, Bound::Excluded);
         self.lists
             .range((after, Bound::Unbounded))
@@ -134,7 +131,7 @@ impl AclTable {
     }
 
     /// All lists with the numbers a snapshot stores, in order.
-    pub fn stored(&self) -> impl Iterator<Item = (i64, &Arc<[Acl]>)> {
+    pub fn iter_stored(&self) -> impl Iterator<Item = (i64, &Arc<[Acl]>)> {
         self.lists
             .iter()
             .map(|(id, (list, _))| (i64::from(*id), list))
@@ -164,16 +161,17 @@ pub fn allows(list: &[Acl], needed: Perms, ids: &[Id]) -> bool {
         })
 }
 
-fn matches(have: &Id, wanted: &Id) -> bool {
-    have.scheme == wanted.scheme
-        && match &*wanted.scheme {
-            "ip" => ip_matches(&have.id, &wanted.id),
-            _ => have.id == wanted.id,
+fn matches(client_id: &Id, acl_id: &Id) -> bool {
+    client_id.scheme == acl_id.scheme
+        && match &*acl_id.scheme {
+            "ip" => ip_matches(&client_id.id, &acl_id.id),
+            _ => client_id.id == acl_id.id,
         }
 }
 
 fn ip_matches(address: &str, pattern: &str) -> bool {
-    let (Ok(address), Some((network, bits))) = (address.parse::<Ipv4Addr>(), ip_pattern(pattern))
+    let (Ok(address), Some((network, bits))) =
+        (address.parse::<Ipv4Addr>(), parse_ip_pattern(pattern))
     else {
         return false;
     };
@@ -182,7 +180,7 @@ fn ip_matches(address: &str, pattern: &str) -> bool {
 }
 
 /// `a.b.c.d` or `a.b.c.d/bits`. IPv6 literals are refused, as by 3.8 and 3.9.
-fn ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
+fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
     let (address, bits) = match pattern.split_once('/') {
         Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
         None => (pattern, 32),
@@ -199,7 +197,7 @@ fn ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
 }
 
 /// Bytes that replacing `auth` by identities may add to a list: what is stored must still fit into a log record.
-const MAX_EXPANSION: usize = 256 << 10;
+const MAX_AUTH_EXPANSION_BYTES: usize = 256 << 10;
 
 /// Whether a `digest` id has a user and a hash. Text after a last colon that is empty does not count, as in Java's split.
 fn is_digest_id(id: &str) -> bool {
@@ -214,7 +212,7 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
     let mut fixed = Vec::with_capacity(list.len());
     // For look-ups only: a list of thousands of entries must not take the square of that.
     let mut seen = HashSet::with_capacity(if list.len() > 1 { list.len() } else { 0 });
-    let mut room = MAX_EXPANSION;
+    let mut remaining_bytes = MAX_AUTH_EXPANSION_BYTES;
     for acl in list {
         if list.len() > 1 && !seen.insert(acl) {
             continue;
@@ -223,11 +221,12 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
             "world" if acl.id.id == "anyone" => fixed.push(acl.clone()),
             "auth" => {
                 let before = fixed.len();
-                let own = ids
+                let authenticated = ids
                     .iter()
                     .filter(|id| matches!(&*id.scheme, "digest" | "sasl" | "x509"));
-                for id in own {
-                    room = room.checked_sub(id.scheme.len() + id.id.len() + 12)?;
+                for id in authenticated {
+                    remaining_bytes =
+                        remaining_bytes.checked_sub(id.scheme.len() + id.id.len() + 12)?;
                     fixed.push(Acl {
                         perms: acl.perms,
                         id: id.clone(),
@@ -237,7 +236,7 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
                     return None;
                 }
             }
-            "ip" if ip_pattern(&acl.id.id).is_some() => fixed.push(acl.clone()),
+            "ip" if parse_ip_pattern(&acl.id.id).is_some() => fixed.push(acl.clone()),
             "digest" if digest_enabled && is_digest_id(&acl.id.id) => {
                 fixed.push(acl.clone());
             }
@@ -284,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_is_zookeepers() {
+    fn digest_identity_matches_apache_zookeeper() {
         assert_eq!(
             digest_identity(b"bob:pw").id,
             "bob:ikIaKsbtGweaHnb/jKn7OHqbunM="
@@ -292,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_match_by_prefix() {
+    fn ip_patterns_match_by_cidr_prefix() {
         for (pattern, valid, hit) in [
             ("127.0.0.1", true, true),
             ("127.0.0.0/8", true, true),
@@ -303,13 +302,13 @@ mod tests {
             ("::1", false, false),
             ("1.2.3", false, false),
         ] {
-            assert_eq!(ip_pattern(pattern).is_some(), valid, "{pattern}");
+            assert_eq!(parse_ip_pattern(pattern).is_some(), valid, "{pattern}");
             assert_eq!(ip_matches("127.0.0.1", pattern), hit, "{pattern}");
         }
     }
 
     #[test]
-    fn auth_expands_in_place_and_duplicates_go() {
+    fn fix_up_expands_auth_dedups_and_rejects_invalid_ids() {
         let bob = digest_identity(b"bob:pw");
         let acl = |perms, scheme: &'static str, id: &'static str| Acl {
             perms: Perms(perms),

@@ -10,13 +10,13 @@
 use std::sync::Arc;
 
 use zk_proto::jute::Ustring;
-use zk_proto::quota::{self, Track};
+use zk_proto::quota::{self, StatsTrack};
 use zk_proto::txn::{Txn, TxnHeader};
 use zk_proto::{Acl, EphemeralOwner, SessionId, Stat, Zxid};
 
 use super::acl::AclId;
 use super::node::{NodeId, StatFields};
-use super::{DataTree, node_place};
+use super::{DataTree, parent_and_name};
 
 /// What a transaction did to one node, for watches.
 #[derive(Debug, Clone)]
@@ -81,7 +81,7 @@ impl DataTree {
             }
         }
         // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
-        self.applied(header.zxid);
+        self.advance_last_zxid(header.zxid);
     }
 
     fn apply_one(
@@ -160,7 +160,7 @@ impl DataTree {
     }
 
     /// Says that a transaction was applied, piece by piece.
-    pub(crate) fn applied(&mut self, zxid: Zxid) {
+    pub(crate) fn advance_last_zxid(&mut self, zxid: Zxid) {
         self.last_zxid = self.last_zxid.max(zxid);
     }
 
@@ -173,26 +173,26 @@ impl DataTree {
         changes: Option<&mut Vec<Change>>,
     ) -> Option<NodeId> {
         let path = new.path;
-        let (parent_path, name) = node_place(path)?;
+        let (parent_path, name) = parent_and_name(path)?;
         // The parent was deleted later, or it would be there: replay goes on.
         let parent = self.find_parent(parent_path)?;
         // While serving the path is free. In replay a fuzzy snapshot may hold the node, as it was later or even a later one of
         // this path, and what the log says of an earlier one may have been done to it. From here on the log has all of it.
         if let Some(id) = self.find_hashed(path, new.hash) {
-            self.remove_all(id, path, None);
+            self.remove_subtree(id, path, None);
         }
-        let acl = self.intern(new.acl);
-        let stat = StatFields::created(zxid, time, new.owner);
-        self.raise_children(parent, parent_path, new.parent_cversion, zxid);
-        let id = self.insert_below(parent, name, path, new.hash, new.data, acl, stat);
-        if let Some((subject, name)) = quota::quota_node(path) {
+        let acl = self.intern_acl(new.acl);
+        let stat = StatFields::new_node(zxid, time, new.owner);
+        self.record_child_created(parent, parent_path, new.parent_cversion, zxid);
+        let id = self.insert_child(parent, name, path, new.hash, new.data, acl, stat);
+        if let Some((subject, name)) = quota::parse_quota_node_path(path) {
             let subject = subject.to_owned();
             match name {
-                quota::LIMITS => self.quotas.arm(&subject),
-                _ => self.measure(&subject),
+                quota::LIMITS_NODE => self.quotas.insert(&subject),
+                _ => self.recompute_quota_usage(&subject),
             }
         }
-        self.charge(path, 1, new.data.map_or(0, <[u8]>::len) as i64);
+        self.update_quota_usage(path, 1, new.data.map_or(0, <[u8]>::len) as i64);
         if let Some(changes) = changes {
             changes.push(Change {
                 kind: ChangeKind::Created,
@@ -204,42 +204,51 @@ impl DataTree {
         Some(id)
     }
 
-    fn intern(&mut self, list: Option<&[Acl]>) -> AclId {
+    fn intern_acl(&mut self, list: Option<&[Acl]>) -> AclId {
         list.map_or(AclId::OPEN, |list| self.acls.intern(list))
     }
 
     /// A parent's count of creations and last child change only ever grow.
-    fn raise_children(&mut self, parent: NodeId, path: &str, cversion: Option<i32>, zxid: Zxid) {
-        self.metadata_changes(parent, path);
-        self.slab.get_mut(parent).stat.child_created(cversion, zxid);
+    fn record_child_created(
+        &mut self,
+        parent: NodeId,
+        path: &str,
+        cversion: Option<i32>,
+        zxid: Zxid,
+    ) {
+        self.before_stat_change(parent, path);
+        self.slab
+            .get_mut(parent)
+            .stat
+            .on_child_created(cversion, zxid);
     }
 
     /// Deletes a node, if it is there.
     pub(crate) fn delete(&mut self, path: &str, zxid: Zxid, changes: Option<&mut Vec<Change>>) {
-        let Some((parent_path, _)) = node_place(path) else {
+        let Some((parent_path, _)) = parent_and_name(path) else {
             return;
         };
         let Some(parent) = self.find_parent(parent_path) else {
             return;
         };
-        self.metadata_changes(parent, parent_path);
+        self.before_stat_change(parent, parent_path);
         // Also when the node is gone already, or a fuzzy snapshot would keep a parent that is too old.
-        self.slab.get_mut(parent).stat.child_deleted(zxid);
+        self.slab.get_mut(parent).stat.on_child_deleted(zxid);
         if let Some(id) = self.find(path) {
-            self.remove_all(id, path, changes);
+            self.remove_subtree(id, path, changes);
         }
     }
 
     /// Takes a node out, with what lies below it: nothing while serving. In replay a fuzzy snapshot may hold a later node of
     /// the same path, with children by then; the log makes all of them again.
-    fn remove_all(&mut self, id: NodeId, path: &str, mut changes: Option<&mut Vec<Change>>) {
+    fn remove_subtree(&mut self, id: NodeId, path: &str, mut changes: Option<&mut Vec<Change>>) {
         loop {
-            let leaf = self.slab.leaf_below(id);
+            let leaf = self.slab.first_leaf(id);
             if leaf == id {
                 return self.remove_leaf(id, path, changes);
             }
-            let below = self.path(leaf);
-            self.remove_leaf(leaf, &below, changes.as_deref_mut());
+            let leaf_path = self.path(leaf);
+            self.remove_leaf(leaf, &leaf_path, changes.as_deref_mut());
         }
     }
 
@@ -248,11 +257,11 @@ impl DataTree {
         let (parent, bytes) = (node.parent, i64::from(node.data_length()));
         let acl = self.acl(id);
         self.remove(id, path);
-        if let Some((subject, quota::LIMITS)) = quota::quota_node(path) {
+        if let Some((subject, quota::LIMITS_NODE)) = quota::parse_quota_node_path(path) {
             let subject = subject.to_owned();
-            self.quotas.disarm(&subject);
+            self.quotas.remove(&subject);
         }
-        self.charge(path, -1, -bytes);
+        self.update_quota_usage(path, -1, -bytes);
         if let Some(changes) = changes {
             changes.push(Change {
                 kind: ChangeKind::Deleted,
@@ -274,11 +283,11 @@ impl DataTree {
         changes: Option<&mut Vec<Change>>,
     ) -> Option<NodeId> {
         let id = self.find(path)?;
-        let grown = self.slab.set_data(id, data);
-        (self.slab.get_mut(id).stat).data_set(zxid, time, version);
-        self.data_size = self.data_size.wrapping_add_signed(grown);
+        let size_delta = self.slab.set_data(id, data);
+        (self.slab.get_mut(id).stat).on_data_set(zxid, time, version);
+        self.data_size = self.data_size.wrapping_add_signed(size_delta);
         self.refresh_digest(id, path);
-        self.charge(path, 0, grown);
+        self.update_quota_usage(path, 0, size_delta);
         if let Some(changes) = changes {
             changes.push(Change {
                 kind: ChangeKind::DataChanged,
@@ -298,8 +307,8 @@ impl DataTree {
         version: i32,
     ) -> Option<NodeId> {
         let id = self.find(path)?;
-        let acl = self.intern(acl);
-        self.metadata_changes(id, path);
+        let acl = self.intern_acl(acl);
+        self.before_stat_change(id, path);
         let node = self.slab.get_mut(id);
         let old = std::mem::replace(&mut node.acl, acl);
         node.stat.aversion = version;
@@ -326,53 +335,57 @@ impl DataTree {
     }
 
     /// Adds to the usage of the quota that covers `path`. No version moves, as in ZooKeeper.
-    fn charge(&mut self, path: &str, count: i64, bytes: i64) {
+    fn update_quota_usage(&mut self, path: &str, count: i64, bytes: i64) {
         let Some(subject) = self.quotas.covering(path) else {
             return;
         };
-        let stats = quota::node_of(subject, quota::STATS);
+        let stats = quota::quota_node_path(subject, quota::STATS_NODE);
         let Some(id) = self.find(&stats) else { return };
-        let used = Track::parse(self.slab.get(id).data().unwrap_or_default());
+        let used = StatsTrack::parse(self.slab.get(id).data().unwrap_or_default());
         // Clients write these numbers too.
         let (count, bytes) = (
             used.count.wrapping_add(count),
             used.bytes.wrapping_add(bytes),
         );
-        self.write_usage(id, count, bytes);
+        self.write_quota_usage(id, count, bytes);
     }
 
     /// Sets the usage of a subtree to what it is, when its usage node is made. A client may do that often, so nothing is
     /// counted here.
-    fn measure(&mut self, subject: &str) {
+    fn recompute_quota_usage(&mut self, subject: &str) {
         let Some(root) = self.find(subject) else {
             return;
         };
-        let stats = quota::node_of(subject, quota::STATS);
+        let stats = quota::quota_node_path(subject, quota::STATS_NODE);
         let Some(id) = self.find(&stats) else { return };
         let node = self.slab.get(root);
-        self.write_usage(id, i64::from(node.descendants) + 1, node.bytes as i64);
+        self.write_quota_usage(
+            id,
+            i64::from(node.descendants) + 1,
+            node.subtree_bytes as i64,
+        );
     }
 
-    fn write_usage(&mut self, id: NodeId, count: i64, bytes: i64) {
-        let text = Track::usage(count, bytes);
+    fn write_quota_usage(&mut self, id: NodeId, count: i64, bytes: i64) {
+        let text = StatsTrack::format_usage(count, bytes);
         // Below /zookeeper/, so its digest stays 0.
-        let grown = self.slab.set_data(id, Some(text.as_bytes()));
-        self.data_size = self.data_size.wrapping_add_signed(grown);
+        let size_delta = self.slab.set_data(id, Some(text.as_bytes()));
+        self.data_size = self.data_size.wrapping_add_signed(size_delta);
     }
 
     /// Arms the quotas a loaded tree holds.
-    pub(super) fn arm_quotas(&mut self) {
+    pub(super) fn load_quotas(&mut self) {
         let Some(root) = self.find(quota::QUOTA_ROOT) else {
             return;
         };
-        let mut todo = vec![root];
-        while let Some(at) = todo.pop() {
-            todo.extend(self.slab.children(at));
-            let path = self.path(at);
-            if let Some((subject, quota::LIMITS)) = quota::quota_node(&path) {
+        let mut stack = vec![root];
+        while let Some(id) = stack.pop() {
+            stack.extend(self.slab.children(id));
+            let path = self.path(id);
+            if let Some((subject, quota::LIMITS_NODE)) = quota::parse_quota_node_path(&path) {
                 let subject = subject.to_owned();
-                self.quotas.arm(&subject);
-                self.measure(&subject);
+                self.quotas.insert(&subject);
+                self.recompute_quota_usage(&subject);
             }
         }
     }

@@ -14,10 +14,10 @@ pub mod acl;
 mod apply;
 pub mod digest;
 mod node;
-mod parts;
 pub(crate) mod path_hash;
 pub mod quota;
 mod restore;
+mod sharded_map;
 mod snapshot;
 pub mod watches;
 
@@ -37,18 +37,18 @@ use std::sync::Arc;
 use zk_proto::{Acl, EphemeralOwner, SessionId, Stat, Zxid};
 
 use acl::{AclId, AclTable};
-use digest::exchange;
+use digest::replace_in_sum;
 use node::Slab;
-use parts::Parts;
-use path_hash::PathHashing;
+use path_hash::PathHashBuilder;
+use sharded_map::ShardedMap;
 
 /// The tree of one server.
 #[derive(Debug)]
 pub struct DataTree {
     slab: Slab,
     /// Finds a node by the hash of its path. Never iterated.
-    index: Parts<Entry>,
-    hasher: PathHashing,
+    index: ShardedMap<IndexEntry>,
+    hasher: PathHashBuilder,
     acls: AclTable,
     /// The numbers of access lists in the snapshot that is being loaded.
     restored_acls: BTreeMap<i64, AclId>,
@@ -63,20 +63,20 @@ pub struct DataTree {
     digest: u64,
     /// The node whose digest is out of date because only its metadata has changed, with the part of the digest that came from
     /// its former metadata. A parent of many new nodes is updated once, not for each.
-    stale: Option<(NodeId, u32)>,
+    stale_digest: Option<(NodeId, u32)>,
     /// The parent that was looked up last. The next one is often the same.
-    recent: NodeId,
+    cached_parent: NodeId,
     /// Sum of the lengths of all paths and data.
     data_size: u64,
     /// The last transaction applied.
     last_zxid: Zxid,
     /// The newest transaction that any node of the loaded snapshot shows. It can be newer than the name of the snapshot.
-    newest: Zxid,
+    max_restored_zxid: Zxid,
 }
 
 /// An entry of the index. It has the hash of the path, so that the table can grow without computing hashes again.
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct IndexEntry {
     hash: u32,
     id: NodeId,
 }
@@ -93,7 +93,7 @@ impl DataTree {
     /// An empty tree with ZooKeeper's own nodes.
     #[must_use]
     pub fn new(extended_types: bool) -> Self {
-        let mut tree = Self::bare(extended_types);
+        let mut tree = Self::root_only(extended_types);
         for path in ["/zookeeper", "/zookeeper/quota", "/zookeeper/config"] {
             tree.insert(path, Some(&[]), AclId::OPEN, StatFields::default());
         }
@@ -103,11 +103,11 @@ impl DataTree {
     }
 
     /// A tree with only a root.
-    fn bare(extended_types: bool) -> Self {
+    fn root_only(extended_types: bool) -> Self {
         let mut tree = Self {
             slab: Slab::new(),
-            index: Parts::default(),
-            hasher: PathHashing::default(),
+            index: ShardedMap::default(),
+            hasher: PathHashBuilder::default(),
             acls: AclTable::default(),
             restored_acls: BTreeMap::new(),
             ephemerals: BTreeMap::new(),
@@ -116,11 +116,11 @@ impl DataTree {
             quotas: quota::Quotas::default(),
             extended_types,
             digest: 0,
-            stale: None,
-            recent: ROOT,
+            stale_digest: None,
+            cached_parent: ROOT,
             data_size: 0,
             last_zxid: Zxid(0),
-            newest: Zxid(0),
+            max_restored_zxid: Zxid(0),
         };
         tree.refresh_digest(ROOT, "");
         tree
@@ -138,11 +138,11 @@ impl DataTree {
     }
 
     /// Shows the members of the ensemble. This is no transaction: each member has it from its own start, with a version that is always −1.
-    pub(crate) fn show_config(&mut self, members: &[u8]) {
+    pub(crate) fn set_config_node(&mut self, config: &[u8]) {
         if let Some(id) = self.find("/zookeeper/config") {
             self.data_size = self
                 .data_size
-                .wrapping_add_signed(self.slab.set_data(id, Some(members)));
+                .wrapping_add_signed(self.slab.set_data(id, Some(config)));
             self.slab.get_mut(id).stat.version = -1;
             self.refresh_digest(id, "/zookeeper/config");
         }
@@ -161,21 +161,21 @@ impl DataTree {
     pub(crate) fn find_hashed(&self, path: &str, hash: u64) -> Option<NodeId> {
         // A malformed path is simply absent: no node is called so.
         let hash = hash as u32;
-        let place = spread(hash);
+        let table_hash = spread(hash);
         self.index
-            .of(place)
-            .find(place, |entry| {
-                entry.hash == hash && self.slab.is_at(entry.id, path)
+            .shard(table_hash)
+            .find(table_hash, |entry| {
+                entry.hash == hash && self.slab.has_path(entry.id, path)
             })
             .map(|entry| entry.id)
     }
 
     /// As [`find`](Self::find), for a path that is likely the same as the last time.
     pub(crate) fn find_parent(&mut self, path: &str) -> Option<NodeId> {
-        if !self.slab.is_at(self.recent, path) {
-            self.recent = self.find(path)?;
+        if !self.slab.has_path(self.cached_parent, path) {
+            self.cached_parent = self.find(path)?;
         }
-        Some(self.recent)
+        Some(self.cached_parent)
     }
 
     /// The hash of a path, which may be taken once for several look-ups.
@@ -206,7 +206,8 @@ impl DataTree {
                 .wrapping_mul(2)
                 .wrapping_sub(node.children as i32),
             aversion: stat.aversion,
-            ephemeral_owner: EphemeralOwner::from_stored(stat.owner, self.extended_types).visible(),
+            ephemeral_owner: EphemeralOwner::from_stored(stat.owner, self.extended_types)
+                .client_visible(),
             data_length: node.data_length(),
             num_children: node.children as i32,
             pzxid: Zxid(stat.pzxid),
@@ -245,7 +246,7 @@ impl DataTree {
     }
 
     /// A node's access list; `None` is the open one.
-    pub(crate) fn listed_acl(&self, id: NodeId) -> Option<Arc<[Acl]>> {
+    pub(crate) fn acl_unless_open(&self, id: NodeId) -> Option<Arc<[Acl]>> {
         let acl = self.slab.get(id).acl;
         (acl != AclId::OPEN).then(|| self.acls.get(acl))
     }
@@ -260,7 +261,11 @@ impl DataTree {
     }
 
     /// The ephemeral nodes of a session whose paths begin with `prefix`, in order of path.
-    pub fn ephemerals_below(&self, session: SessionId, prefix: &str) -> impl Iterator<Item = &str> {
+    pub fn ephemerals_with_prefix(
+        &self,
+        session: SessionId,
+        prefix: &str,
+    ) -> impl Iterator<Item = &str> {
         let from = (Bound::Included(prefix), Bound::Unbounded);
         self.ephemerals
             .get(&session)
@@ -329,22 +334,22 @@ impl DataTree {
     /// The digest of the whole tree (version 2).
     #[must_use]
     pub fn digest(&self) -> u64 {
-        match self.stale {
+        match self.stale_digest {
             None => self.digest,
-            Some((id, part)) => {
+            Some((id, stat_crc)) => {
                 let node = self.slab.get(id);
-                let fresh = node.digest ^ part ^ digest::metadata_part(&node.stat);
-                exchange(self.digest, node.digest, fresh)
+                let new_digest = node.digest ^ stat_crc ^ digest::stat_crc(&node.stat);
+                replace_in_sum(self.digest, node.digest, new_digest)
             }
         }
     }
 
     /// The part of a node in the digest of the tree.
-    pub(crate) fn digest_of(&self, id: NodeId) -> u32 {
+    pub(crate) fn node_digest(&self, id: NodeId) -> u32 {
         let node = self.slab.get(id);
-        match self.stale {
-            Some((stale, part)) if stale == id => {
-                node.digest ^ part ^ digest::metadata_part(&node.stat)
+        match self.stale_digest {
+            Some((stale, stat_crc)) if stale == id => {
+                node.digest ^ stat_crc ^ digest::stat_crc(&node.stat)
             }
             _ => node.digest,
         }
@@ -357,8 +362,8 @@ impl DataTree {
     }
 
     /// The length of the longest data that a node has or had.
-    pub(crate) fn longest_data(&self) -> usize {
-        self.slab.longest_data()
+    pub(crate) fn max_data_len(&self) -> usize {
+        self.slab.max_data_len()
     }
 
     /// The last transaction applied.
@@ -371,11 +376,11 @@ impl DataTree {
     #[must_use]
     pub fn path(&self, id: NodeId) -> String {
         let mut names = Vec::new();
-        let mut at = id;
-        while at != ROOT {
-            let node = self.slab.get(at);
+        let mut current = id;
+        while current != ROOT {
+            let node = self.slab.get(current);
             names.push(&*node.name);
-            at = node.parent;
+            current = node.parent;
         }
         let mut path = String::with_capacity(names.iter().map(|name| name.len() + 1).sum());
         for name in names.iter().rev() {
@@ -393,9 +398,9 @@ impl DataTree {
         acl: AclId,
         stat: StatFields,
     ) -> Option<NodeId> {
-        let (parent_path, name) = node_place(path)?;
+        let (parent_path, name) = parent_and_name(path)?;
         let parent = self.find(parent_path)?;
-        Some(self.insert_below(parent, name, path, self.hash(path), data, acl, stat))
+        Some(self.insert_child(parent, name, path, self.hash(path), data, acl, stat))
     }
 
     /// Adds a node below a known parent. The path must be free.
@@ -403,7 +408,7 @@ impl DataTree {
         clippy::too_many_arguments,
         reason = "a node's fields, with what its caller found out about its path"
     )]
-    fn insert_below(
+    fn insert_child(
         &mut self,
         parent: NodeId,
         name: &str,
@@ -417,10 +422,12 @@ impl DataTree {
         let owner = stat.owner;
         let id = self.slab.insert(parent, name, data, acl, stat);
         let hash = hash as u32;
-        let place = spread(hash);
-        self.index
-            .of_mut(place)
-            .insert_unique(place, Entry { hash, id }, |entry| spread(entry.hash));
+        let table_hash = spread(hash);
+        self.index.shard_mut(table_hash).insert_unique(
+            table_hash,
+            IndexEntry { hash, id },
+            |entry| spread(entry.hash),
+        );
         self.data_size += (path.len() + data.map_or(0, <[u8]>::len)) as u64;
         match EphemeralOwner::from_stored(owner, self.extended_types) {
             EphemeralOwner::None => {}
@@ -442,13 +449,13 @@ impl DataTree {
         // Its children would belong to whichever node has its number next.
         assert_eq!(node.children, 0, "{path} has children and is removed");
         // What is stale is in the sum as it was.
-        self.digest = exchange(self.digest, node.digest, 0);
+        self.digest = replace_in_sum(self.digest, node.digest, 0);
         self.data_size -= (path.len() + node.data().map_or(0, <[u8]>::len)) as u64;
         let (acl, owner) = (node.acl, node.stat.owner);
         let hash = self.hash(path) as u32;
-        let place = spread(hash);
-        let part = self.index.of_mut(place);
-        match part.find_entry(place, |entry| entry.id == id) {
+        let table_hash = spread(hash);
+        let shard = self.index.shard_mut(table_hash);
+        match shard.find_entry(table_hash, |entry| entry.id == id) {
             Ok(entry) => drop(entry.remove()),
             Err(_) => debug_assert!(false, "{path} is not in the index"),
         }
@@ -469,37 +476,37 @@ impl DataTree {
         }
         self.slab.remove(id);
         // The place may be another node's soon.
-        self.stale.take_if(|(stale, _)| *stale == id);
-        if self.recent == id {
-            self.recent = ROOT;
+        self.stale_digest.take_if(|(stale, _)| *stale == id);
+        if self.cached_parent == id {
+            self.cached_parent = ROOT;
         }
     }
 
     /// Recomputes a node's digest after its data changed.
     fn refresh_digest(&mut self, id: NodeId, path: &str) {
         let node = self.slab.get(id);
-        let fresh = digest::node_digest(path, node.data(), &node.stat);
-        self.stale.take_if(|(stale, _)| *stale == id);
-        self.set_digest(id, fresh);
+        let new_digest = digest::node_digest(path, node.data(), &node.stat);
+        self.stale_digest.take_if(|(stale, _)| *stale == id);
+        self.set_digest(id, new_digest);
     }
 
     /// To be called before the metadata of a node changes. Its digest is updated later: when the metadata of another node
     /// changes, or when the digest is asked for.
-    fn metadata_changes(&mut self, id: NodeId, path: &str) {
-        if self.stale.is_some_and(|(stale, _)| stale == id) || !digest::counts(path) {
+    fn before_stat_change(&mut self, id: NodeId, path: &str) {
+        if self.stale_digest.is_some_and(|(stale, _)| stale == id) || !digest::is_included(path) {
             return;
         }
-        let part = digest::metadata_part(&self.slab.get(id).stat);
-        if let Some((other, former)) = self.stale.replace((id, part)) {
+        let stat_crc = digest::stat_crc(&self.slab.get(id).stat);
+        if let Some((other, old_stat_crc)) = self.stale_digest.replace((id, stat_crc)) {
             let node = self.slab.get(other);
-            let fresh = node.digest ^ former ^ digest::metadata_part(&node.stat);
-            self.set_digest(other, fresh);
+            let new_digest = node.digest ^ old_stat_crc ^ digest::stat_crc(&node.stat);
+            self.set_digest(other, new_digest);
         }
     }
 
-    fn set_digest(&mut self, id: NodeId, fresh: u32) {
-        let former = std::mem::replace(&mut self.slab.get_mut(id).digest, fresh);
-        self.digest = exchange(self.digest, former, fresh);
+    fn set_digest(&mut self, id: NodeId, new_digest: u32) {
+        let old_digest = std::mem::replace(&mut self.slab.get_mut(id).digest, new_digest);
+        self.digest = replace_in_sum(self.digest, old_digest, new_digest);
     }
 }
 
@@ -512,6 +519,6 @@ pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
 
 /// The parent and the name of the node that a path means, if there can be one; the root has neither. Parents are looked up,
 /// so only what is wrong at a path's end, or with a child of the root, is left to be seen here.
-pub(crate) fn node_place(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn parent_and_name(path: &str) -> Option<(&str, &str)> {
     split_path(path).filter(|(parent, name)| !name.is_empty() && *parent != "/")
 }

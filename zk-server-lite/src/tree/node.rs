@@ -40,7 +40,7 @@ pub struct StatFields {
 /// What transactions do to the metadata. A leader says the digest of a tree that does not exist yet, so that both go by the same rules.
 impl StatFields {
     /// Of a new node.
-    pub(crate) fn created(zxid: Zxid, time: i64, owner: i64) -> Self {
+    pub(crate) fn new_node(zxid: Zxid, time: i64, owner: i64) -> Self {
         Self {
             czxid: zxid.0,
             mzxid: zxid.0,
@@ -53,7 +53,7 @@ impl StatFields {
     }
 
     /// A child was created, as so many were before, or as one more. The count and the last change only ever grow.
-    pub(crate) fn child_created(&mut self, cversion: Option<i32>, zxid: Zxid) {
+    pub(crate) fn on_child_created(&mut self, cversion: Option<i32>, zxid: Zxid) {
         let cversion = cversion.unwrap_or_else(|| self.cversion.wrapping_add(1));
         if cversion > self.cversion {
             self.cversion = cversion;
@@ -62,12 +62,12 @@ impl StatFields {
     }
 
     /// A child was deleted.
-    pub(crate) fn child_deleted(&mut self, zxid: Zxid) {
+    pub(crate) fn on_child_deleted(&mut self, zxid: Zxid) {
         self.pzxid = self.pzxid.max(zxid.0);
     }
 
     /// The data was set.
-    pub(crate) fn data_set(&mut self, zxid: Zxid, time: i64, version: i32) {
+    pub(crate) fn on_data_set(&mut self, zxid: Zxid, time: i64, version: i32) {
         self.version = version;
         self.mzxid = zxid.0;
         self.mtime = time;
@@ -87,7 +87,7 @@ pub struct Node {
     /// How many nodes lie below it.
     pub(super) descendants: u32,
     /// Bytes of data in it and below it.
-    pub(super) bytes: u64,
+    pub(super) subtree_bytes: u64,
     /// Its share of the tree's digest.
     pub(super) digest: u32,
     pub(super) acl: AclId,
@@ -138,7 +138,7 @@ impl Node {
 
 impl Node {
     /// What a place holds that has no node, and a root without data.
-    fn none() -> Self {
+    fn vacant() -> Self {
         Self {
             parent: NodeId::ROOT,
             first_child: NodeId::NONE,
@@ -147,7 +147,7 @@ impl Node {
             previous: NodeId::NONE,
             children: 0,
             descendants: 0,
-            bytes: 0,
+            subtree_bytes: 0,
             digest: 0,
             acl: AclId::OPEN,
             generation: 0,
@@ -159,23 +159,23 @@ impl Node {
 }
 
 /// Nodes in a block: some 35 KB.
-const BLOCK: usize = 256;
+const NODES_PER_BLOCK: usize = 256;
 
 /// All nodes. The indexes of removed nodes are used again. The list consists of blocks, because a single list would have to
 /// move millions of nodes when it grows.
 #[derive(Debug)]
 pub(super) struct Slab {
-    blocks: Vec<Box<[Node; BLOCK]>>,
+    blocks: Vec<Box<[Node; NODES_PER_BLOCK]>>,
     /// How many places were used: those above have never been.
-    places: usize,
+    used_slots: usize,
     free: Vec<NodeId>,
     /// The length of the longest data there ever was.
-    longest_data: usize,
+    max_data_len: usize,
 }
 
-fn block() -> Box<[Node; BLOCK]> {
-    let places: Vec<_> = (0..BLOCK).map(|_| Node::none()).collect();
-    match places.try_into() {
+fn new_block() -> Box<[Node; NODES_PER_BLOCK]> {
+    let nodes: Vec<_> = (0..NODES_PER_BLOCK).map(|_| Node::vacant()).collect();
+    match nodes.try_into() {
         Ok(block) => block,
         Err(_) => unreachable!("as many were made"),
     }
@@ -185,10 +185,10 @@ impl Slab {
     /// A slab with a root.
     pub(super) fn new() -> Self {
         let mut slab = Self {
-            blocks: vec![block()],
-            places: 1,
+            blocks: vec![new_block()],
+            used_slots: 1,
             free: Vec::new(),
-            longest_data: 0,
+            max_data_len: 0,
         };
         // Java's root holds empty data, not null.
         slab.get_mut(NodeId::ROOT).data = Some(Box::default());
@@ -196,39 +196,41 @@ impl Slab {
     }
 
     /// The length of the longest data that a node has or had.
-    pub(super) fn longest_data(&self) -> usize {
-        self.longest_data
+    pub(super) fn max_data_len(&self) -> usize {
+        self.max_data_len
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places - self.free.len()
+        self.used_slots - self.free.len()
     }
 
     pub(super) fn get(&self, id: NodeId) -> &Node {
-        &self.blocks[id.0 as usize / BLOCK][id.0 as usize % BLOCK]
+        &self.blocks[id.0 as usize / NODES_PER_BLOCK][id.0 as usize % NODES_PER_BLOCK]
     }
 
     pub(super) fn get_mut(&mut self, id: NodeId) -> &mut Node {
-        &mut self.blocks[id.0 as usize / BLOCK][id.0 as usize % BLOCK]
+        &mut self.blocks[id.0 as usize / NODES_PER_BLOCK][id.0 as usize % NODES_PER_BLOCK]
     }
 
     /// The node, if its place was not freed since `generation`.
-    pub(super) fn get_if(&self, id: NodeId, generation: u32) -> Option<&Node> {
+    pub(super) fn get_if_current(&self, id: NodeId, generation: u32) -> Option<&Node> {
         Some(self.get(id)).filter(|node| node.generation == generation)
     }
 
     /// Whether a node's path is this one.
-    pub(super) fn is_at(&self, id: NodeId, path: &str) -> bool {
+    pub(super) fn has_path(&self, id: NodeId, path: &str) -> bool {
         let mut rest = path;
-        let mut at = id;
-        while at != NodeId::ROOT {
-            let node = self.get(at);
-            let above = rest
+        let mut current = id;
+        while current != NodeId::ROOT {
+            let node = self.get(current);
+            let parent_path = rest
                 .strip_suffix(&*node.name)
                 .and_then(|rest| rest.strip_suffix('/'));
-            let Some(above) = above else { return false };
-            rest = above;
-            at = node.parent;
+            let Some(parent_path) = parent_path else {
+                return false;
+            };
+            rest = parent_path;
+            current = node.parent;
         }
         rest.is_empty()
     }
@@ -243,23 +245,23 @@ impl Slab {
     }
 
     pub(super) fn children(&self, id: NodeId) -> impl Iterator<Item = NodeId> {
-        let mut at = self.get(id).first_child;
+        let mut current = self.get(id).first_child;
         std::iter::from_fn(move || {
-            let child = at;
+            let child = current;
             (child != NodeId::NONE).then(|| {
-                at = self.get(child).next;
+                current = self.get(child).next;
                 child
             })
         })
     }
 
     /// A node without children at or below this one.
-    pub(super) fn leaf_below(&self, id: NodeId) -> NodeId {
-        let mut at = id;
-        while self.get(at).first_child != NodeId::NONE {
-            at = self.get(at).first_child;
+    pub(super) fn first_leaf(&self, id: NodeId) -> NodeId {
+        let mut current = id;
+        while self.get(current).first_child != NodeId::NONE {
+            current = self.get(current).first_child;
         }
-        at
+        current
     }
 
     pub(super) fn insert(
@@ -272,7 +274,7 @@ impl Slab {
     ) -> NodeId {
         let last = self.get(parent).last_child;
         let bytes = data.map_or(0, <[u8]>::len) as u64;
-        self.longest_data = self.longest_data.max(bytes as usize);
+        self.max_data_len = self.max_data_len.max(bytes as usize);
         let mut node = Node {
             parent,
             first_child: NodeId::NONE,
@@ -281,7 +283,7 @@ impl Slab {
             previous: last,
             children: 0,
             descendants: 0,
-            bytes,
+            subtree_bytes: bytes,
             digest: 0,
             acl,
             generation: 0,
@@ -297,11 +299,12 @@ impl Slab {
             }
             None => {
                 let id = NodeId(
-                    u32::try_from(self.places).expect("four billion nodes do not fit in memory"),
+                    u32::try_from(self.used_slots)
+                        .expect("four billion nodes do not fit in memory"),
                 );
-                self.places += 1;
-                if id.0 as usize / BLOCK == self.blocks.len() {
-                    self.blocks.push(block());
+                self.used_slots += 1;
+                if id.0 as usize / NODES_PER_BLOCK == self.blocks.len() {
+                    self.blocks.push(new_block());
                 }
                 *self.get_mut(id) = node;
                 id
@@ -312,17 +315,17 @@ impl Slab {
         } else {
             self.get_mut(last).next = id;
         }
-        let above = self.get_mut(parent);
-        above.last_child = id;
-        above.children += 1;
-        self.count(parent, 1, bytes as i64);
+        let parent_node = self.get_mut(parent);
+        parent_node.last_child = id;
+        parent_node.children += 1;
+        self.update_subtree_totals(parent, 1, bytes as i64);
         id
     }
 
     pub(super) fn remove(&mut self, id: NodeId) {
         let node = self.get_mut(id);
         let (parent, previous, next) = (node.parent, node.previous, node.next);
-        let bytes = node.bytes as i64;
+        let bytes = node.subtree_bytes as i64;
         node.generation = node.generation.wrapping_add(1);
         node.name = Box::default();
         node.data = None;
@@ -337,7 +340,7 @@ impl Slab {
             self.get_mut(next).previous = previous;
         }
         self.get_mut(parent).children -= 1;
-        self.count(parent, -1, -bytes);
+        self.update_subtree_totals(parent, -1, -bytes);
         self.free.push(id);
     }
 
@@ -346,25 +349,25 @@ impl Slab {
         let node = self.get_mut(id);
         let before = i64::from(node.data_length());
         node.set_data(data);
-        let grown = i64::from(node.data_length()) - before;
-        if grown != 0 {
-            self.count(id, 0, grown);
-            self.longest_data = self.longest_data.max(data.map_or(0, <[u8]>::len));
+        let size_delta = i64::from(node.data_length()) - before;
+        if size_delta != 0 {
+            self.update_subtree_totals(id, 0, size_delta);
+            self.max_data_len = self.max_data_len.max(data.map_or(0, <[u8]>::len));
         }
-        grown
+        size_delta
     }
 
     /// Changes what is counted of `from` and of all above it.
-    fn count(&mut self, from: NodeId, descendants: i32, bytes: i64) {
-        let mut at = from;
+    fn update_subtree_totals(&mut self, from: NodeId, descendants: i32, bytes: i64) {
+        let mut current = from;
         loop {
-            let node = self.get_mut(at);
+            let node = self.get_mut(current);
             node.descendants = node.descendants.wrapping_add_signed(descendants);
-            node.bytes = node.bytes.wrapping_add_signed(bytes);
-            if at == NodeId::ROOT {
+            node.subtree_bytes = node.subtree_bytes.wrapping_add_signed(bytes);
+            if current == NodeId::ROOT {
                 return;
             }
-            at = node.parent;
+            current = node.parent;
         }
     }
 }

@@ -5,10 +5,10 @@ use zk_proto::{Acl, EphemeralOwner, Id, Perms, SessionId, Zxid};
 
 use super::acl::AclId;
 use super::node::StatFields;
-use super::{DataTree, ROOT, node_place};
+use super::{DataTree, ROOT, parent_and_name};
 
 /// No permission for anyone: what a node has whose access list is not known.
-pub(super) const SEALED: Acl = Acl {
+pub(super) const DENY_ALL: Acl = Acl {
     perms: Perms(0),
     id: Id::anyone(),
 };
@@ -30,7 +30,7 @@ pub enum RestoreError {
     },
     /// A node came twice.
     #[error("node {path} occurs twice")]
-    Twice {
+    Duplicate {
         /// The node.
         path: String,
     },
@@ -40,15 +40,15 @@ impl DataTree {
     /// A tree to be filled from a snapshot, which brings even ZooKeeper's own nodes.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
-        Self::bare(extended_types)
+        Self::root_only(extended_types)
     }
 
     /// Takes an access list of a snapshot, where nodes refer to it by `id`. Here it gets a number of its own, and counts as
     /// used until loading ends.
     pub fn restore_acl(&mut self, id: i64, list: &[Acl]) {
-        let own = self.acls.intern(list);
-        if let Some(former) = self.restored_acls.insert(id, own) {
-            self.acls.release(former);
+        let local_id = self.acls.intern(list);
+        if let Some(previous) = self.restored_acls.insert(id, local_id) {
+            self.acls.release(previous);
         }
     }
 
@@ -70,24 +70,24 @@ impl DataTree {
             cversion: persisted.cversion,
             aversion: persisted.aversion,
         };
-        self.newest = (self.newest)
+        self.max_restored_zxid = (self.max_restored_zxid)
             .max(persisted.czxid)
             .max(persisted.mzxid)
             .max(persisted.pzxid);
         let data = entry.data.as_deref();
         if path.is_empty() {
-            let acl = self.restored_list(path, entry.acl_id);
+            let acl = self.resolve_restored_acl(path, entry.acl_id);
             let root = self.slab.get_mut(ROOT);
             // The root is no session's, whatever the file says.
             root.stat = StatFields { owner: 0, ..stat };
-            let former = std::mem::replace(&mut root.acl, acl);
-            let grown = self.slab.set_data(ROOT, data);
-            self.data_size = self.data_size.wrapping_add_signed(grown);
-            self.acls.release(former);
+            let previous = std::mem::replace(&mut root.acl, acl);
+            let size_delta = self.slab.set_data(ROOT, data);
+            self.data_size = self.data_size.wrapping_add_signed(size_delta);
+            self.acls.release(previous);
             self.refresh_digest(ROOT, "");
             return Ok(());
         }
-        let (parent, name) = node_place(path).ok_or_else(|| RestoreError::BadPath {
+        let (parent, name) = parent_and_name(path).ok_or_else(|| RestoreError::BadPath {
             path: path.to_owned(),
         })?;
         let parent = self
@@ -97,17 +97,17 @@ impl DataTree {
             })?;
         let hash = self.hash(path);
         if self.find_hashed(path, hash).is_some() {
-            return Err(RestoreError::Twice {
+            return Err(RestoreError::Duplicate {
                 path: path.to_owned(),
             });
         }
-        let acl = self.restored_list(path, entry.acl_id);
-        self.insert_below(parent, name, path, hash, data, acl, stat);
+        let acl = self.resolve_restored_acl(path, entry.acl_id);
+        self.insert_child(parent, name, path, hash, data, acl, stat);
         Ok(())
     }
 
     /// The access list that a node of the snapshot has, by its number there.
-    fn restored_list(&mut self, path: &str, id: i64) -> AclId {
+    fn resolve_restored_acl(&mut self, path: &str, id: i64) -> AclId {
         match self.restored_acls.get(&id) {
             _ if id == -1 => AclId::OPEN,
             Some(&acl) => {
@@ -118,23 +118,23 @@ impl DataTree {
             // then, and for good if the log does not, nobody but `super` is let in: a lost list must not open a node.
             None => {
                 tracing::debug!(path, acl = id, "an access list that the snapshot lacks");
-                self.acls.intern(&[SEALED])
+                self.acls.intern(&[DENY_ALL])
             }
         }
     }
 
     /// Says that the snapshot is complete and stands at `zxid`.
-    pub fn snapshot_loaded(&mut self, zxid: Zxid) {
+    pub fn on_snapshot_loaded(&mut self, zxid: Zxid) {
         self.last_zxid = zxid;
     }
 
-    /// Ends loading: drops ephemeral nodes of sessions that are not `alive` and access lists that no node has, adds what is
+    /// Ends loading: drops ephemeral nodes of sessions that are not `is_alive` and access lists that no node has, adds what is
     /// missing of ZooKeeper's own nodes, arms quotas. True if nodes went or came, which no transaction tells.
-    pub fn loaded(&mut self, alive: impl Fn(SessionId) -> bool) -> bool {
+    pub fn finish_restore(&mut self, is_alive: impl Fn(SessionId) -> bool) -> bool {
         let mut orphans = Vec::new();
         let mut had_ttl = false;
         for (session, paths) in self.all_ephemerals() {
-            if !alive(session) {
+            if !is_alive(session) {
                 orphans.extend(paths.iter().map(|path| path.to_string()));
                 let kind = EphemeralOwner::from_stored(session.0, true);
                 had_ttl |= matches!(kind, EphemeralOwner::Ttl(_));
@@ -169,16 +169,16 @@ impl DataTree {
                 }
             }
         }
-        self.arm_quotas();
+        self.load_quotas();
         changed
     }
 
     /// Moves the end of history to the newest transaction that a node shows, where a snapshot was ahead of its name and the
-    /// log did not follow; true if it was. See [`Database::settle`](crate::pipeline::Database::settle) for who may do this.
-    pub(crate) fn catch_up(&mut self) -> bool {
-        let behind = self.newest > self.last_zxid;
-        self.applied(self.newest);
-        behind
+    /// log did not follow; true if it was. See [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery) for who may do this.
+    pub(crate) fn advance_to_max_restored_zxid(&mut self) -> bool {
+        let was_ahead = self.max_restored_zxid > self.last_zxid;
+        self.advance_last_zxid(self.max_restored_zxid);
+        was_ahead
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
     use crate::tree::acl;
 
     #[test]
-    fn a_node_whose_access_list_is_lost_is_closed_until_replay_brings_it() {
+    fn node_with_missing_acl_denies_everyone_but_super() {
         let mut tree = DataTree::for_restore(true);
         tree.restore_acl(3, &[Acl::read_unsafe()]);
         let node = |path: &'static str, acl_id| NodeEntry {
@@ -204,14 +204,16 @@ mod tests {
         ] {
             tree.restore_node(&node(path, acl_id)).unwrap();
         }
-        let may = |path, needed, ids: &[Id]| {
+        let is_allowed = |path, needed, ids: &[Id]| {
             acl::allows(&tree.acl(tree.find(path).unwrap()), needed, ids)
         };
-        assert!(may("/open", Perms::WRITE, &[]));
-        assert!(may("/listed", Perms::READ, &[]) && !may("/listed", Perms::WRITE, &[]));
+        assert!(is_allowed("/open", Perms::WRITE, &[]));
+        assert!(
+            is_allowed("/listed", Perms::READ, &[]) && !is_allowed("/listed", Perms::WRITE, &[])
+        );
         for path in ["/lost", "/far"] {
-            assert!(!may(path, Perms::READ, &[]) && !may(path, Perms::ADMIN, &[]));
-            assert!(may(path, Perms::ADMIN, &[Id::new("super", "")]));
+            assert!(!is_allowed(path, Perms::READ, &[]) && !is_allowed(path, Perms::ADMIN, &[]));
+            assert!(is_allowed(path, Perms::ADMIN, &[Id::new("super", "")]));
         }
     }
 }

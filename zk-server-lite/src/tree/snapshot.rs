@@ -15,7 +15,7 @@ use zk_proto::{StatPersisted, Zxid};
 
 use super::acl::AclId;
 use super::node::NodeId;
-use super::restore::SEALED;
+use super::restore::DENY_ALL;
 use super::{DataTree, ROOT};
 use crate::pipeline::Work;
 
@@ -25,55 +25,55 @@ pub struct SnapshotCursor {
     /// The snapshot's name: the last transaction applied when it began.
     pub zxid: Zxid,
     /// The last transaction that a node could show when the walk began.
-    newest: Zxid,
+    max_zxid: Zxid,
     /// The numbers in the table of access lists, in order, but for the next one.
-    acls: Vec<u32>,
+    acl_ids: Vec<u32>,
     /// The number of the list that lets nobody in, once it is in the table.
-    sealed: i64,
-    todo: Todo,
-    /// The node whose children are being noted, and how many of them are the last in `todo`.
-    parent: Option<(SeenNode, usize)>,
+    deny_all_acl_id: i64,
+    queue: NodeQueue,
+    /// The node whose children are being noted, and how many of them are the last in `queue`.
+    parent: Option<(NodeRef, usize)>,
 }
 
 impl SnapshotCursor {
     /// How many access lists there are in the table.
     #[must_use]
     pub fn acl_count(&self) -> usize {
-        self.acls.len() + 1
+        self.acl_ids.len() + 1
     }
 }
 
 /// A node and the generation it had when it was seen: its place may be another's by now.
-type SeenNode = (NodeId, u32);
+type NodeRef = (NodeId, u32);
 
 /// Nodes to visit, in blocks, so that no growth moves millions of them.
 #[derive(Debug, Default)]
-struct Todo(VecDeque<VecDeque<SeenNode>>);
+struct NodeQueue(VecDeque<VecDeque<NodeRef>>);
 
-impl Todo {
-    const BLOCK: usize = 4096;
+impl NodeQueue {
+    const NODES_PER_BLOCK: usize = 4096;
 
-    fn push_back(&mut self, place: SeenNode) {
+    fn push_back(&mut self, node: NodeRef) {
         match self.0.back_mut() {
-            Some(block) if block.len() < Self::BLOCK => block.push_back(place),
+            Some(block) if block.len() < Self::NODES_PER_BLOCK => block.push_back(node),
             _ => {
-                let mut block = VecDeque::with_capacity(Self::BLOCK);
-                block.push_back(place);
+                let mut block = VecDeque::with_capacity(Self::NODES_PER_BLOCK);
+                block.push_back(node);
                 self.0.push_back(block);
             }
         }
     }
 
-    fn pop_front(&mut self) -> Option<SeenNode> {
+    fn pop_front(&mut self) -> Option<NodeRef> {
         let block = self.0.front_mut()?;
-        let place = block.pop_front();
+        let node = block.pop_front();
         if block.is_empty() {
             self.0.pop_front();
         }
-        place
+        node
     }
 
-    fn back(&self) -> Option<SeenNode> {
+    fn back(&self) -> Option<NodeRef> {
         self.0.back()?.back().copied()
     }
 
@@ -90,15 +90,15 @@ impl Todo {
 impl DataTree {
     /// Begins a walk.
     #[must_use]
-    pub fn begin_snapshot(&self) -> SnapshotCursor {
-        let mut todo = Todo::default();
-        todo.push_back((ROOT, 0));
+    pub fn start_snapshot(&self) -> SnapshotCursor {
+        let mut queue = NodeQueue::default();
+        queue.push_back((ROOT, 0));
         SnapshotCursor {
             zxid: self.last_zxid,
-            newest: self.last_zxid.max(self.newest),
-            acls: Vec::new(),
-            sealed: 0,
-            todo,
+            max_zxid: self.last_zxid.max(self.max_restored_zxid),
+            acl_ids: Vec::new(),
+            deny_all_acl_id: 0,
+            queue,
             parent: None,
         }
     }
@@ -108,28 +108,29 @@ impl DataTree {
     pub fn snapshot_acls(
         &self,
         cursor: &mut SnapshotCursor,
-        piece: Work,
+        limit: Work,
         out: &mut BytesMut,
     ) -> bool {
         let before = out.len();
-        let last = cursor.acls.last().copied();
-        let mut lists = self.acls.stored_after(last);
-        for _ in 0..piece.items {
-            if (out.len() - before) as u64 >= piece.bytes {
+        let last = cursor.acl_ids.last().copied();
+        let mut lists = self.acls.iter_after(last);
+        for _ in 0..limit.items {
+            if (out.len() - before) as u64 >= limit.bytes {
                 return false;
             }
             let (id, acl) = match lists.next() {
                 Some((id, list)) => {
-                    cursor.acls.push(id);
+                    cursor.acl_ids.push(id);
                     (id.into(), list.to_vec())
                 }
                 None => {
-                    cursor.sealed = i64::from(cursor.acls.last().copied().unwrap_or_default()) + 1;
-                    (cursor.sealed, vec![SEALED])
+                    cursor.deny_all_acl_id =
+                        i64::from(cursor.acl_ids.last().copied().unwrap_or_default()) + 1;
+                    (cursor.deny_all_acl_id, vec![DENY_ALL])
                 }
             };
             AclEntry { id, acl: Some(acl) }.encode(out);
-            if id == cursor.sealed {
+            if id == cursor.deny_all_acl_id {
                 return true;
             }
         }
@@ -137,30 +138,32 @@ impl DataTree {
     }
 
     /// Notes the next child of the node that was visited last. False when there is none.
-    fn note_child(&self, cursor: &mut SnapshotCursor) -> bool {
-        let Some(((parent, generation), noted)) = &mut cursor.parent else {
+    fn enqueue_next_child(&self, cursor: &mut SnapshotCursor) -> bool {
+        let Some(((parent, generation), enqueued)) = &mut cursor.parent else {
             return false;
         };
         // A child that has gone no longer knows what came after it, so the last one that is still there is asked.
         let last = loop {
-            match cursor.todo.back().filter(|_| *noted > 0) {
-                Some((last, generation)) if self.slab.get_if(last, generation).is_none() => {
-                    cursor.todo.pop_back();
-                    *noted -= 1;
+            match cursor.queue.back().filter(|_| *enqueued > 0) {
+                Some((last, generation))
+                    if self.slab.get_if_current(last, generation).is_none() =>
+                {
+                    cursor.queue.pop_back();
+                    *enqueued -= 1;
                 }
                 last => break last,
             }
         };
         let next = match last {
             Some((last, _)) => self.slab.next_sibling(last),
-            None => (self.slab.get_if(*parent, *generation))
+            None => (self.slab.get_if_current(*parent, *generation))
                 .and_then(|_| self.slab.first_child(*parent)),
         };
         // Children are in order of creation: what comes after one that is new is new.
         match next.map(|child| (child, self.slab.get(child))) {
-            Some((child, node)) if node.stat.czxid <= cursor.newest.0 => {
-                cursor.todo.push_back((child, node.generation));
-                *noted += 1;
+            Some((child, node)) if node.stat.czxid <= cursor.max_zxid.0 => {
+                cursor.queue.push_back((child, node.generation));
+                *enqueued += 1;
                 true
             }
             _ => {
@@ -174,32 +177,33 @@ impl DataTree {
     pub fn snapshot_nodes(
         &self,
         cursor: &mut SnapshotCursor,
-        piece: Work,
+        limit: Work,
         out: &mut BytesMut,
     ) -> bool {
         let before = out.len();
-        for _ in 0..piece.items {
-            if (out.len() - before) as u64 >= piece.bytes {
+        for _ in 0..limit.items {
+            if (out.len() - before) as u64 >= limit.bytes {
                 return false;
             }
-            if self.note_child(cursor) {
+            if self.enqueue_next_child(cursor) {
                 continue;
             }
-            let Some((id, generation)) = cursor.todo.pop_front() else {
+            let Some((id, generation)) = cursor.queue.pop_front() else {
                 zk_proto::jute::put_ustring(out, Some("/"));
                 return true;
             };
-            let Some(node) = self.slab.get_if(id, generation) else {
+            let Some(node) = self.slab.get_if_current(id, generation) else {
                 continue;
             };
             cursor.parent = Some(((id, generation), 0));
             zk_proto::jute::put_ustring(out, Some(&self.path(id)));
             zk_proto::jute::put_buffer(out, node.data());
-            let listed = node.acl == AclId::OPEN || cursor.acls.binary_search(&node.acl.0).is_ok();
-            let acl = if listed {
+            let is_in_table =
+                node.acl == AclId::OPEN || cursor.acl_ids.binary_search(&node.acl.0).is_ok();
+            let acl = if is_in_table {
                 node.acl.to_stored()
             } else {
-                cursor.sealed
+                cursor.deny_all_acl_id
             };
             zk_proto::jute::put_long(out, acl);
             let stat = &node.stat;

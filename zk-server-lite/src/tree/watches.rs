@@ -4,7 +4,7 @@
 //! same path are independent. Access lists are checked later, when an event is sent.
 //!
 //! A path can have many watchers, and a connection can watch a million paths. So long work is done in steps:
-//! [`Watches::used_up`] handles one receiver of an event, and [`Watches::forget_next`] one path of a connection that has
+//! [`WatchManager::on_delivered`] handles one receiver of an event, and [`WatchManager::remove_next_stale`] one path of a connection that has
 //! ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,15 +13,15 @@ use std::ops::Bound;
 
 use zk_proto::session::WatcherType;
 
-use super::parts::Parts;
-use super::path_hash::PathHashing;
+use super::path_hash::PathHashBuilder;
+use super::sharded_map::ShardedMap;
 use crate::pipeline::ConnId;
 
 /// How a connection watches a path: a set of modes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Modes(u8);
+pub struct WatchModes(u8);
 
-impl Modes {
+impl WatchModes {
     /// Once.
     pub const STANDARD: Self = Self(1);
     /// Until removed.
@@ -29,14 +29,14 @@ impl Modes {
     /// Until removed, the path and all below it.
     pub const RECURSIVE: Self = Self(4);
 
-    const fn has(self, mode: Self) -> bool {
+    const fn contains(self, mode: Self) -> bool {
         self.0 & mode.0 != 0
     }
 }
 
 /// One of the two tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Table {
+pub enum TableKind {
     /// Watches of exists, getData and persistent modes.
     Data,
     /// Watches of getChildren and of the persistent mode.
@@ -45,71 +45,74 @@ pub enum Table {
 
 /// A connection to tell of an event at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Receiver {
+pub struct EventReceiver {
     /// Which.
     pub conn: ConnId,
     /// Whether its registration in the data table was its last there for this path, and is used up.
-    data: bool,
+    data_consumed: bool,
     /// The same for the child table.
-    child: bool,
+    child_consumed: bool,
 }
 
-impl Receiver {
+impl EventReceiver {
     /// One of whose registrations nothing is used up.
     #[must_use]
     pub const fn new(conn: ConnId) -> Self {
         Self {
             conn,
-            data: false,
-            child: false,
+            data_consumed: false,
+            child_consumed: false,
         }
     }
 }
 
 /// The connections that watch a path, sorted.
-type Watchers = Vec<(ConnId, Modes)>;
+type Watchers = Vec<(ConnId, WatchModes)>;
 
 /// Paths that are watched. Only ever looked up, never iterated.
 #[derive(Debug, Default)]
-struct Paths {
-    hashing: PathHashing,
-    parts: Parts<Watch>,
+struct WatchTable {
+    hasher: PathHashBuilder,
+    shards: ShardedMap<WatchEntry>,
     len: usize,
 }
 
 /// A path that is watched.
 #[derive(Debug)]
-struct Watch {
+struct WatchEntry {
     /// Kept, so that a table can grow without looking at any path.
     hash: u64,
     path: Box<str>,
     watchers: Watchers,
 }
 
-impl Paths {
+impl WatchTable {
     fn get(&self, path: &str) -> Option<&Watchers> {
-        self.get_hashed(path, self.hashing.hash_one(path))
+        self.get_hashed(path, self.hasher.hash_one(path))
     }
 
     fn get_hashed(&self, path: &str, hash: u64) -> Option<&Watchers> {
-        let found = self.parts.of(hash).find(hash, |watch| *watch.path == *path);
+        let found = self
+            .shards
+            .shard(hash)
+            .find(hash, |watch| *watch.path == *path);
         found.map(|watch| &watch.watchers)
     }
 
     fn get_mut(&mut self, path: &str) -> Option<&mut Watchers> {
-        let hash = self.hashing.hash_one(path);
-        let part = self.parts.of_mut(hash);
-        let found = part.find_mut(hash, |watch| *watch.path == *path);
+        let hash = self.hasher.hash_one(path);
+        let shard = self.shards.shard_mut(hash);
+        let found = shard.find_mut(hash, |watch| *watch.path == *path);
         found.map(|watch| &mut watch.watchers)
     }
 
     fn get_or_insert(&mut self, path: &str) -> &mut Watchers {
-        let hash = self.hashing.hash_one(path);
-        let part = self.parts.of_mut(hash);
-        let entry = part.entry(hash, |watch| *watch.path == *path, |watch| watch.hash);
+        let hash = self.hasher.hash_one(path);
+        let shard = self.shards.shard_mut(hash);
+        let entry = shard.entry(hash, |watch| *watch.path == *path, |watch| watch.hash);
         let entry = entry.or_insert_with(|| {
             self.len += 1;
-            Watch {
+            WatchEntry {
                 hash,
                 path: path.into(),
                 watchers: Vec::new(),
@@ -119,9 +122,9 @@ impl Paths {
     }
 
     fn remove(&mut self, path: &str) {
-        let hash = self.hashing.hash_one(path);
-        let part = self.parts.of_mut(hash);
-        if let Ok(entry) = part.find_entry(hash, |watch| *watch.path == *path) {
+        let hash = self.hasher.hash_one(path);
+        let shard = self.shards.shard_mut(hash);
+        if let Ok(entry) = shard.find_entry(hash, |watch| *watch.path == *path) {
             entry.remove();
             self.len -= 1;
         }
@@ -130,37 +133,37 @@ impl Paths {
 
 /// Paths that one connection watches.
 #[derive(Debug, Default)]
-struct Watched {
+struct ConnWatches {
     data: BTreeSet<Box<str>>,
     child: BTreeSet<Box<str>>,
 }
 
-impl Watched {
-    fn paths(&mut self, table: Table) -> &mut BTreeSet<Box<str>> {
+impl ConnWatches {
+    fn paths_mut(&mut self, table: TableKind) -> &mut BTreeSet<Box<str>> {
         match table {
-            Table::Data => &mut self.data,
-            Table::Child => &mut self.child,
+            TableKind::Data => &mut self.data,
+            TableKind::Child => &mut self.child,
         }
     }
 }
 
 /// All watches of a server.
 #[derive(Debug, Default)]
-pub struct Watches {
-    data: Paths,
-    child: Paths,
+pub struct WatchManager {
+    data: WatchTable,
+    child: WatchTable,
     /// What each connection watches, to forget it when it goes.
-    of: BTreeMap<ConnId, Watched>,
+    by_conn: BTreeMap<ConnId, ConnWatches>,
     /// Connections that have ended, with the paths that are still to be removed from the tables. They get no events.
-    gone: VecDeque<(ConnId, Watched)>,
+    stale: VecDeque<(ConnId, ConnWatches)>,
     /// How many recursive watches there are. While there are none, ancestors of a changed node are not looked up.
-    recursive: usize,
-    counts: Counts,
+    recursive_count: usize,
+    counts: WatchCounts,
 }
 
 /// How many there are, kept so that nobody has to count under the engine's lock.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Counts {
+pub struct WatchCounts {
     /// Connections that watch something in the data table.
     pub conns: usize,
     /// Registrations in the data table.
@@ -169,184 +172,188 @@ pub struct Counts {
     pub child: usize,
 }
 
-impl Counts {
-    fn of(&mut self, table: Table) -> &mut usize {
+impl WatchCounts {
+    fn count_mut(&mut self, table: TableKind) -> &mut usize {
         match table {
-            Table::Data => &mut self.data,
-            Table::Child => &mut self.child,
+            TableKind::Data => &mut self.data,
+            TableKind::Child => &mut self.child,
         }
     }
 }
 
-impl Watches {
-    fn table(&mut self, table: Table) -> &mut Paths {
-        match table {
-            Table::Data => &mut self.data,
-            Table::Child => &mut self.child,
+impl WatchManager {
+    fn table_mut(&mut self, table_mut: TableKind) -> &mut WatchTable {
+        match table_mut {
+            TableKind::Data => &mut self.data,
+            TableKind::Child => &mut self.child,
         }
     }
 
     /// Registers. Idempotent.
-    pub fn add(&mut self, conn: ConnId, table: Table, path: &str, mode: Modes) {
-        let watchers = self.table(table).get_or_insert(path);
-        let at = watchers.binary_search_by_key(&conn, |(conn, _)| *conn);
-        let before = match at {
-            Ok(at) => {
-                let modes = &mut watchers[at].1;
-                std::mem::replace(modes, Modes(modes.0 | mode.0))
+    pub fn add(&mut self, conn: ConnId, table: TableKind, path: &str, mode: WatchModes) {
+        let watchers = self.table_mut(table).get_or_insert(path);
+        let index = watchers.binary_search_by_key(&conn, |(conn, _)| *conn);
+        let before = match index {
+            Ok(index) => {
+                let modes = &mut watchers[index].1;
+                std::mem::replace(modes, WatchModes(modes.0 | mode.0))
             }
-            Err(at) => {
-                watchers.insert(at, (conn, mode));
-                Modes(0)
+            Err(index) => {
+                watchers.insert(index, (conn, mode));
+                WatchModes(0)
             }
         };
-        self.recursive += usize::from(mode == Modes::RECURSIVE && !before.has(mode));
+        self.recursive_count +=
+            usize::from(mode == WatchModes::RECURSIVE && !before.contains(mode));
         if before.0 == 0 {
-            *self.counts.of(table) += 1;
-            let watched = self.of.entry(conn).or_default();
-            self.counts.conns += usize::from(table == Table::Data && watched.data.is_empty());
-            watched.paths(table).insert(path.into());
+            *self.counts.count_mut(table) += 1;
+            let watched = self.by_conn.entry(conn).or_default();
+            self.counts.conns += usize::from(table == TableKind::Data && watched.data.is_empty());
+            watched.paths_mut(table).insert(path.into());
         }
     }
 
     /// Registers a persistent watch, in both tables, or a recursive one, in the data table.
     pub fn add_persistent(&mut self, conn: ConnId, path: &str, recursive: bool) {
         if recursive {
-            self.add(conn, Table::Data, path, Modes::RECURSIVE);
+            self.add(conn, TableKind::Data, path, WatchModes::RECURSIVE);
         } else {
-            self.add(conn, Table::Data, path, Modes::PERSISTENT);
-            self.add(conn, Table::Child, path, Modes::PERSISTENT);
+            self.add(conn, TableKind::Data, path, WatchModes::PERSISTENT);
+            self.add(conn, TableKind::Child, path, WatchModes::PERSISTENT);
         }
     }
 
     /// Whether nobody watches anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.of.is_empty()
+        self.by_conn.is_empty()
     }
 
     /// Whether what stands above a changed node has to be looked at.
     #[must_use]
     pub fn has_recursive(&self) -> bool {
-        self.recursive > 0
+        self.recursive_count > 0
     }
 
     /// Appends the connections to tell of an event at `path`, each once, consuming one-shot watches: those of the path
     /// itself, then, in the data table, others that watch an ancestor recursively; both in order of connection. Each is to
-    /// be given to [`used_up`](Self::used_up) before the connection registers anything again.
-    pub fn trigger(&mut self, table: Table, path: &str, into: &mut Vec<Receiver>) {
+    /// be given to [`on_delivered`](Self::on_delivered) before the connection registers anything again.
+    pub fn trigger(&mut self, table: TableKind, path: &str, into: &mut Vec<EventReceiver>) {
         let start = into.len();
-        self.take(table, path, into);
-        if table == Table::Data && self.recursive > 0 {
-            let mut above = Vec::new();
-            for (ancestor, hash) in self.data.hashing.above(path) {
+        self.collect_receivers(table, path, into);
+        if table == TableKind::Data && self.recursive_count > 0 {
+            let mut ancestor_watchers = Vec::new();
+            for (ancestor, hash) in self.data.hasher.ancestors(path) {
                 let watchers = self.data.get_hashed(ancestor, hash);
-                above.extend(
+                ancestor_watchers.extend(
                     watchers
                         .into_iter()
                         .flatten()
-                        .filter(|(_, modes)| modes.has(Modes::RECURSIVE))
+                        .filter(|(_, modes)| modes.contains(WatchModes::RECURSIVE))
                         .map(|(conn, _)| *conn),
                 );
             }
-            above.sort_unstable();
-            above.dedup();
-            above.retain(|conn| find(&into[start..], *conn).is_none());
-            into.extend(above.into_iter().map(Receiver::new));
+            ancestor_watchers.sort_unstable();
+            ancestor_watchers.dedup();
+            ancestor_watchers.retain(|conn| find_receiver(&into[start..], *conn).is_none());
+            into.extend(ancestor_watchers.into_iter().map(EventReceiver::new));
         }
     }
 
     /// As [`trigger`](Self::trigger), for a node that is gone: its own child watches hear of that too, unless the data
     /// table tells their connection.
-    pub fn trigger_deleted(&mut self, path: &str, into: &mut Vec<Receiver>) {
-        self.trigger(Table::Data, path, into);
+    pub fn trigger_deleted(&mut self, path: &str, into: &mut Vec<EventReceiver>) {
+        self.trigger(TableKind::Data, path, into);
         if self.child.get(path).is_none() {
             return;
         }
         let mut children = Vec::new();
-        self.take(Table::Child, path, &mut children);
+        self.collect_receivers(TableKind::Child, path, &mut children);
         into.sort_by_key(|receiver| receiver.conn);
-        let told = into.len();
+        let data_receiver_count = into.len();
         for receiver in children {
-            match find(&into[..told], receiver.conn) {
-                Some(at) => into[at].child = receiver.child,
+            match find_receiver(&into[..data_receiver_count], receiver.conn) {
+                Some(index) => into[index].child_consumed = receiver.child_consumed,
                 None => into.push(receiver),
             }
         }
     }
 
-    fn take(&mut self, table: Table, path: &str, into: &mut Vec<Receiver>) {
-        let paths = self.table(table);
-        let Some(watchers) = paths.get_mut(path) else {
+    fn collect_receivers(&mut self, table: TableKind, path: &str, into: &mut Vec<EventReceiver>) {
+        let watch_table = self.table_mut(table);
+        let Some(watchers) = watch_table.get_mut(path) else {
             return;
         };
         let before = watchers.len();
         watchers.retain_mut(|(conn, modes)| {
-            modes.0 &= !Modes::STANDARD.0;
-            into.push(Receiver {
+            modes.0 &= !WatchModes::STANDARD.0;
+            into.push(EventReceiver {
                 conn: *conn,
-                data: modes.0 == 0 && table == Table::Data,
-                child: modes.0 == 0 && table == Table::Child,
+                data_consumed: modes.0 == 0 && table == TableKind::Data,
+                child_consumed: modes.0 == 0 && table == TableKind::Child,
             });
             modes.0 != 0
         });
-        let used_up = before - watchers.len();
+        let consumed = before - watchers.len();
         if watchers.is_empty() {
-            paths.remove(path);
+            watch_table.remove(path);
         }
-        *self.counts.of(table) -= used_up;
+        *self.counts.count_mut(table) -= consumed;
     }
 
     /// Forgets that a receiver of an event at `path` watched it, as far as the event used that up.
-    pub fn used_up(&mut self, receiver: Receiver, path: &str) {
-        if receiver.data {
-            self.forget(receiver.conn, Table::Data, path);
+    pub fn on_delivered(&mut self, receiver: EventReceiver, path: &str) {
+        if receiver.data_consumed {
+            self.remove_conn_path(receiver.conn, TableKind::Data, path);
         }
-        if receiver.child {
-            self.forget(receiver.conn, Table::Child, path);
+        if receiver.child_consumed {
+            self.remove_conn_path(receiver.conn, TableKind::Child, path);
         }
     }
 
     /// Takes a path off those of a connection.
-    fn forget(&mut self, conn: ConnId, table: Table, path: &str) {
-        let Some(watched) = self.of.get_mut(&conn) else {
+    fn remove_conn_path(&mut self, conn: ConnId, table: TableKind, path: &str) {
+        let Some(watched) = self.by_conn.get_mut(&conn) else {
             return;
         };
-        if watched.paths(table).remove(path) && table == Table::Data && watched.data.is_empty() {
+        if watched.paths_mut(table).remove(path)
+            && table == TableKind::Data
+            && watched.data.is_empty()
+        {
             self.counts.conns -= 1;
         }
         if watched.data.is_empty() && watched.child.is_empty() {
-            self.of.remove(&conn);
+            self.by_conn.remove(&conn);
         }
     }
 
     /// Forgets a connection, which must not register again: what is left of it is for
-    /// [`forget_next`](Self::forget_next).
+    /// [`remove_next_stale`](Self::remove_next_stale).
     pub fn remove_conn(&mut self, conn: ConnId) {
-        if let Some(watched) = self.of.remove(&conn) {
+        if let Some(watched) = self.by_conn.remove(&conn) {
             self.counts.conns -= usize::from(!watched.data.is_empty());
-            self.gone.push_back((conn, watched));
+            self.stale.push_back((conn, watched));
         }
     }
 
     /// Whether connections that are gone have left something.
     #[must_use]
-    pub fn has_gone(&self) -> bool {
-        !self.gone.is_empty()
+    pub fn has_stale(&self) -> bool {
+        !self.stale.is_empty()
     }
 
     /// Forgets one path of a connection that is gone. False if there is none.
-    pub fn forget_next(&mut self) -> bool {
-        let Some((conn, watched)) = self.gone.front_mut() else {
+    pub fn remove_next_stale(&mut self) -> bool {
+        let Some((conn, watched)) = self.stale.front_mut() else {
             return false;
         };
         let conn = *conn;
         let (table, path) = match (watched.data.pop_first(), &mut watched.child) {
-            (Some(path), _) => (Table::Data, path),
+            (Some(path), _) => (TableKind::Data, path),
             (None, child) => match child.pop_first() {
-                Some(path) => (Table::Child, path),
+                Some(path) => (TableKind::Child, path),
                 None => {
-                    self.gone.pop_front();
+                    self.stale.pop_front();
                     return true;
                 }
             },
@@ -356,52 +363,60 @@ impl Watches {
     }
 
     /// Takes modes off a connection's registration. Says which it had, and whether none is left.
-    fn unregister(&mut self, conn: ConnId, table: Table, path: &str, modes: u8) -> (Modes, bool) {
-        let paths = self.table(table);
-        let Some(watchers) = paths.get_mut(path) else {
-            return (Modes(0), false);
+    fn unregister(
+        &mut self,
+        conn: ConnId,
+        table: TableKind,
+        path: &str,
+        modes: u8,
+    ) -> (WatchModes, bool) {
+        let watch_table = self.table_mut(table);
+        let Some(watchers) = watch_table.get_mut(path) else {
+            return (WatchModes(0), false);
         };
-        let Ok(at) = watchers.binary_search_by_key(&conn, |(conn, _)| *conn) else {
-            return (Modes(0), false);
+        let Ok(index) = watchers.binary_search_by_key(&conn, |(conn, _)| *conn) else {
+            return (WatchModes(0), false);
         };
-        let gone = Modes(watchers[at].1.0 & modes);
-        watchers[at].1.0 &= !modes;
-        let over = watchers[at].1.0 == 0;
-        if over {
-            watchers.remove(at);
+        let removed = WatchModes(watchers[index].1.0 & modes);
+        watchers[index].1.0 &= !modes;
+        let is_empty = watchers[index].1.0 == 0;
+        if is_empty {
+            watchers.remove(index);
             if watchers.is_empty() {
-                paths.remove(path);
+                watch_table.remove(path);
             }
-            *self.counts.of(table) -= 1;
+            *self.counts.count_mut(table) -= 1;
         }
-        self.recursive -= usize::from(gone.has(Modes::RECURSIVE));
-        (gone, over)
+        self.recursive_count -= usize::from(removed.contains(WatchModes::RECURSIVE));
+        (removed, is_empty)
     }
 
     /// Whether the connection has a watch of this type at exactly this path.
     #[must_use]
     pub fn contains(&self, conn: ConnId, path: &str, kind: WatcherType) -> bool {
-        let has = |paths: &Paths, modes: u8| {
-            paths.get(path).is_some_and(|watchers| {
+        let has = |watch_table: &WatchTable, modes: u8| {
+            watch_table.get(path).is_some_and(|watchers| {
                 watchers
                     .binary_search_by_key(&conn, |(conn, _)| *conn)
-                    .is_ok_and(|at| watchers[at].1.0 & modes != 0)
+                    .is_ok_and(|index| watchers[index].1.0 & modes != 0)
             })
         };
-        removal(kind).iter().any(|(table, modes)| match table {
-            Table::Data => has(&self.data, *modes),
-            Table::Child => has(&self.child, *modes),
-        })
+        modes_for_type(kind)
+            .iter()
+            .any(|(table, modes)| match table {
+                TableKind::Data => has(&self.data, *modes),
+                TableKind::Child => has(&self.child, *modes),
+            })
     }
 
     /// Removes the connection's watches of this type at exactly this path; false if there was none.
     pub fn remove(&mut self, conn: ConnId, path: &str, kind: WatcherType) -> bool {
         let mut found = false;
-        for (table, modes) in removal(kind) {
-            let (gone, over) = self.unregister(conn, *table, path, *modes);
-            found |= gone.0 != 0;
-            if over {
-                self.forget(conn, *table, path);
+        for (table, modes) in modes_for_type(kind) {
+            let (removed, is_empty) = self.unregister(conn, *table, path, *modes);
+            found |= removed.0 != 0;
+            if is_empty {
+                self.remove_conn_path(conn, *table, path);
             }
         }
         found
@@ -409,7 +424,7 @@ impl Watches {
 
     /// How many watches there are.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> WatchCounts {
         self.counts
     }
 
@@ -422,15 +437,19 @@ impl Watches {
     /// Registrations of the data table, in order of connection, then of path: those that come after `last`, or all.
     pub fn registered(&self, last: Option<(ConnId, &str)>) -> impl Iterator<Item = (ConnId, &str)> {
         let (conn, path) = last.unwrap_or((ConnId(0), ""));
-        let rest = self.of.get(&conn).into_iter().flat_map(move |watched| {
-            let after = (Bound::Excluded(path), Bound::Unbounded);
-            watched
-                .data
-                .range::<str, _>(after)
-                .map(move |path| (conn, path))
-        });
+        let rest = self
+            .by_conn
+            .get(&conn)
+            .into_iter()
+            .flat_map(move |watched| {
+                let after = (Bound::Excluded(path), Bound::Unbounded);
+                watched
+                    .data
+                    .range::<str, _>(after)
+                    .map(move |path| (conn, path))
+            });
         let others = (Bound::Excluded(conn), Bound::Unbounded);
-        let others = self.of.range(others);
+        let others = self.by_conn.range(others);
         let others =
             others.flat_map(|(conn, watched)| watched.data.iter().map(|path| (*conn, path)));
         rest.chain(others).map(|(conn, path)| (conn, &**path))
@@ -438,20 +457,20 @@ impl Watches {
 }
 
 /// Where a connection stands among receivers that are sorted.
-fn find(receivers: &[Receiver], conn: ConnId) -> Option<usize> {
+fn find_receiver(receivers: &[EventReceiver], conn: ConnId) -> Option<usize> {
     receivers
         .binary_search_by_key(&conn, |receiver| receiver.conn)
         .ok()
 }
 
 /// What a watcher type stands for: tables, and modes in them.
-fn removal(kind: WatcherType) -> &'static [(Table, u8)] {
+fn modes_for_type(kind: WatcherType) -> &'static [(TableKind, u8)] {
     match kind {
-        WatcherType::CHILDREN => &[(Table::Child, 1)],
-        WatcherType::DATA => &[(Table::Data, 1)],
-        WatcherType::PERSISTENT => &[(Table::Data, 2), (Table::Child, 2)],
-        WatcherType::PERSISTENT_RECURSIVE => &[(Table::Data, 4)],
-        WatcherType::ANY => &[(Table::Data, 7), (Table::Child, 7)],
+        WatcherType::CHILDREN => &[(TableKind::Child, 1)],
+        WatcherType::DATA => &[(TableKind::Data, 1)],
+        WatcherType::PERSISTENT => &[(TableKind::Data, 2), (TableKind::Child, 2)],
+        WatcherType::PERSISTENT_RECURSIVE => &[(TableKind::Data, 4)],
+        WatcherType::ANY => &[(TableKind::Data, 7), (TableKind::Child, 7)],
         _ => &[],
     }
 }
@@ -460,66 +479,66 @@ fn removal(kind: WatcherType) -> &'static [(Table, u8)] {
 mod tests {
     use super::*;
 
-    fn fired(watches: &mut Watches, table: Table, path: &str) -> Vec<u64> {
+    fn fired(watches: &mut WatchManager, table: TableKind, path: &str) -> Vec<u64> {
         let mut into = Vec::new();
         watches.trigger(table, path, &mut into);
-        let told = into.iter().map(|receiver| {
-            watches.used_up(*receiver, path);
+        let notified = into.iter().map(|receiver| {
+            watches.on_delivered(*receiver, path);
             receiver.conn.0
         });
-        told.collect()
+        notified.collect()
     }
 
     #[test]
-    fn one_shot_watches_fire_once_and_persistent_ones_stay() {
-        let mut watches = Watches::default();
-        watches.add(ConnId(1), Table::Data, "/a", Modes::STANDARD);
-        watches.add(ConnId(1), Table::Data, "/a", Modes::STANDARD);
+    fn one_shot_watch_fires_once_and_persistent_watch_stays() {
+        let mut watches = WatchManager::default();
+        watches.add(ConnId(1), TableKind::Data, "/a", WatchModes::STANDARD);
+        watches.add(ConnId(1), TableKind::Data, "/a", WatchModes::STANDARD);
         watches.add_persistent(ConnId(2), "/a", false);
-        watches.add(ConnId(2), Table::Data, "/a", Modes::STANDARD);
-        assert_eq!(fired(&mut watches, Table::Data, "/a"), [1, 2]);
-        assert_eq!(fired(&mut watches, Table::Data, "/a"), [2]);
-        assert_eq!(fired(&mut watches, Table::Child, "/a"), [2]);
+        watches.add(ConnId(2), TableKind::Data, "/a", WatchModes::STANDARD);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/a"), [1, 2]);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/a"), [2]);
+        assert_eq!(fired(&mut watches, TableKind::Child, "/a"), [2]);
         watches.remove_conn(ConnId(2));
         // Nobody is told any more, whatever is left to be forgotten.
-        assert!(watches.is_empty() && watches.has_gone());
-        while watches.forget_next() {}
-        assert!(!watches.has_gone());
-        assert_eq!(watches.counts(), Counts::default());
+        assert!(watches.is_empty() && watches.has_stale());
+        while watches.remove_next_stale() {}
+        assert!(!watches.has_stale());
+        assert_eq!(watches.counts(), WatchCounts::default());
         assert_eq!((watches.data.len, watches.child.len), (0, 0));
     }
 
     #[test]
-    fn recursive_watches_see_all_below() {
-        let mut watches = Watches::default();
+    fn recursive_watch_fires_for_all_descendants() {
+        let mut watches = WatchManager::default();
         watches.add_persistent(ConnId(1), "/", true);
         watches.add_persistent(ConnId(2), "/a", true);
         watches.add_persistent(ConnId(3), "/a/b", true);
-        assert_eq!(fired(&mut watches, Table::Data, "/a/b"), [3, 1, 2]);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/a/b"), [3, 1, 2]);
         watches.add_persistent(ConnId(3), "/a", true);
-        assert_eq!(fired(&mut watches, Table::Data, "/a/b"), [3, 1, 2]);
-        assert_eq!(fired(&mut watches, Table::Data, "/a/b/c"), [1, 2, 3]);
-        assert_eq!(fired(&mut watches, Table::Data, "/ab"), [1]);
-        assert_eq!(fired(&mut watches, Table::Data, "/"), [1]);
-        assert_eq!(fired(&mut watches, Table::Child, "/a"), []);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/a/b"), [3, 1, 2]);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/a/b/c"), [1, 2, 3]);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/ab"), [1]);
+        assert_eq!(fired(&mut watches, TableKind::Data, "/"), [1]);
+        assert_eq!(fired(&mut watches, TableKind::Child, "/a"), []);
     }
 
     /// If each ancestor were looked up by itself, this would take minutes.
     #[test]
-    fn a_path_of_half_a_million_components_takes_one_pass() {
-        let mut watches = Watches::default();
+    fn ancestor_lookup_is_linear_in_path_depth() {
+        let mut watches = WatchManager::default();
         let path = "/a".repeat(500_000);
         watches.add_persistent(ConnId(1), "/", true);
         watches.add_persistent(ConnId(2), &path[..path.len() - 2], true);
-        assert_eq!(fired(&mut watches, Table::Data, &path), [1, 2]);
+        assert_eq!(fired(&mut watches, TableKind::Data, &path), [1, 2]);
         let mut quotas = super::super::quota::Quotas::default();
-        quotas.arm("/a/a");
+        quotas.insert("/a/a");
         assert_eq!(quotas.covering(&path), Some("/a/a"));
     }
 
     #[test]
-    fn removal_is_by_mode() {
-        let mut watches = Watches::default();
+    fn remove_matches_only_given_watcher_type() {
+        let mut watches = WatchManager::default();
         watches.add_persistent(ConnId(1), "/a", false);
         assert!(!watches.remove(ConnId(1), "/a", WatcherType::DATA));
         assert!(watches.contains(ConnId(1), "/a", WatcherType::PERSISTENT));
@@ -528,7 +547,7 @@ mod tests {
         assert!(!watches.remove(ConnId(1), "/a", WatcherType::ANY));
         watches.add_persistent(ConnId(1), "/a", true);
         assert!(watches.remove(ConnId(1), "/a", WatcherType::ANY));
-        assert_eq!(watches.recursive, 0);
+        assert_eq!(watches.recursive_count, 0);
         assert!(watches.is_empty());
     }
 }

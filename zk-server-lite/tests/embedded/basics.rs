@@ -4,7 +4,7 @@ use testkit::raw::{self, RawConnection, four_letter};
 use testkit::wait::wait_until;
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid};
-use zk_server_lite::{AfterSwallow, Operation, ZkServer};
+use zk_server_lite::{AfterDrop, Operation, ZkServer};
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
@@ -254,12 +254,12 @@ fn fault_hooks_do_what_they_say() {
     let (mut other, _) = RawConnection::session(address, 5000).unwrap();
 
     // Swallowed, and cut: the write happened, nobody was told.
-    let lost = server.swallow_next_reply(Operation::Create, AfterSwallow::Cut);
+    let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
     client
         .send(OpCode::CREATE, &raw::create("/swallowed", b"", 0))
         .unwrap();
     assert!(client.reply().is_none());
-    assert!(lost.happened());
+    assert!(lost.triggered());
     assert!(other.get("/swallowed").is_some());
     let mut client = RawConnection::open(address).unwrap();
     assert!(
@@ -270,10 +270,10 @@ fn fault_hooks_do_what_they_say() {
     );
 
     // Cut: the session lives on.
-    assert!(server.cut_connection(session.session_id));
+    assert!(server.drop_connection(session.session_id));
     client.expect_closed();
     wait_until("the connection is forgotten", || {
-        !server.cut_connection(session.session_id)
+        !server.drop_connection(session.session_id)
     });
     let mut client = RawConnection::open(address).unwrap();
     assert!(
@@ -300,30 +300,30 @@ fn fault_hooks_do_what_they_say() {
     // Refused, and no longer.
     let refusing = server.refuse_connections();
     RawConnection::open(address).unwrap().expect_closed();
-    assert!(refusing.happened());
-    refusing.end();
+    assert!(refusing.triggered());
+    refusing.clear();
     assert_eq!(four_letter(address, "ruok").unwrap(), "imok");
 
     // Delayed.
     let delay = std::time::Duration::from_millis(80);
     let late = server.delay_replies(Operation::GetData, delay);
     other.ping();
-    assert!(!late.happened());
+    assert!(!late.triggered());
     let asked = std::time::Instant::now();
     assert!(other.get("/").is_some());
-    assert!(asked.elapsed() >= delay && late.happened());
-    server.end_faults();
+    assert!(asked.elapsed() >= delay && late.triggered());
+    server.clear_faults();
 
     // Frozen: nothing is heard, and all of it later.
-    let frozen = server.freeze();
+    let frozen = server.pause();
     runtime().block_on(frozen.wait());
     other.send(OpCode::PING, &Request::Empty).unwrap();
     assert!(other.is_silent().unwrap(), "a frozen server answered");
-    server.thaw();
+    server.resume();
     assert!(other.reply().is_some());
 
     // Silence: open, and deaf.
-    server.swallow_next_reply(Operation::GetData, AfterSwallow::Silence);
+    server.drop_next_reply(Operation::GetData, AfterDrop::Blackhole);
     other
         .send(
             OpCode::GET_DATA,
@@ -352,8 +352,8 @@ fn the_server_is_silent_for_one_session_while_others_work() {
     let (mut other, _) = RawConnection::session(address, 10_000).unwrap();
     assert_eq!(cut_off.create("/e", b"", 1), ErrorCode::OK);
 
-    let frozen = server.freeze_session(session.session_id);
-    assert!(frozen.happened());
+    let frozen = server.pause_session(session.session_id);
+    assert!(frozen.triggered());
     cut_off.send(OpCode::PING, &Request::Empty).unwrap();
     let mut again = RawConnection::open(address).unwrap();
     again
@@ -362,9 +362,9 @@ fn the_server_is_silent_for_one_session_while_others_work() {
     wait_until("the session expires", || other.get("/e").is_none());
     assert!(cut_off.is_silent().unwrap() && again.is_silent().unwrap());
 
-    server.thaw();
+    server.resume();
     cut_off.expect_closed();
-    assert!(again.attached().unwrap().is_none());
+    assert!(again.recv_attach().unwrap().is_none());
     assert_eq!(server.sessions().len(), 1);
 
     // One session is turned away, and nobody else.
@@ -376,9 +376,9 @@ fn the_server_is_silent_for_one_session_while_others_work() {
         .send_attach(10_000, session.session_id, session.passwd.as_bytes())
         .unwrap();
     client.expect_closed();
-    assert!(refused.happened());
+    assert!(refused.triggered());
     RawConnection::session(address, 10_000).unwrap();
-    refused.end();
+    refused.clear();
     let mut client = RawConnection::open(address).unwrap();
     let attached = client
         .attach(10_000, session.session_id, session.passwd.as_bytes())

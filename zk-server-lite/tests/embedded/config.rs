@@ -54,7 +54,7 @@ impl Served {
         let reading = zoo_cfg::parse(&text);
         let mut warnings = reading.warnings.iter();
         // A test may set again what stands above.
-        let again = |warning| matches!(warning, &zoo_cfg::ConfigWarning::SetAgain { .. });
+        let again = |warning| matches!(warning, &zoo_cfg::ConfigWarning::DuplicateKey { .. });
         assert!(warnings.all(again), "{:?}", reading.warnings);
         let mut builder = ZkServerBuilder::from_config(reading.config.unwrap());
         if let Some(disk) = &self.disk {
@@ -197,8 +197,8 @@ fn the_wildcard_address_is_that_of_both_families() {
 fn client_port_listen_backlog() {
     let taken = |lines: &str| {
         let served = Served::new(lines);
-        let frozen = served.server.as_ref().unwrap().freeze();
-        wait_until("nobody accepts", || frozen.happened());
+        let frozen = served.server.as_ref().unwrap().pause();
+        wait_until("nobody accepts", || frozen.triggered());
         let connect = |_| {
             let patience = Duration::from_millis(100);
             TcpStream::connect_timeout(&served.address(), patience).ok()
@@ -364,9 +364,9 @@ fn forced_writes() {
     for (line, more) in [("forceSync=yes", true), ("forceSync=no", false)] {
         let disk = FailingDisk::default();
         let served = Served::on(disk.clone(), line);
-        let before = disk.memory.syncs();
+        let before = disk.memory.sync_count();
         write_30_kib(&served);
-        assert_eq!(disk.memory.syncs() >= before + 30, more, "{line}");
+        assert_eq!(disk.memory.sync_count() >= before + 30, more, "{line}");
     }
 }
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use crate::failing_disk::{Call, FailingDisk, Role};
 use bytes::Bytes;
 use testkit::raw::{self, RawConnection, create, four_letter};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 use zk_proto::session::{MultiOp, MultiRequest, PathWatchRequest, SetDataRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::storage::Disk;
-use zk_server_lite::storage::memory::Crash;
+use zk_server_lite::storage::memory::CrashMode;
 use zk_server_lite::{Failure, ServerConfig, StartError, ZkServer};
 
 /// A server's directory on a disk that fails. Its lock is a real file.
@@ -56,7 +56,7 @@ impl DataDirectory {
     fn wait_for_failure(&self, server: ZkServer) -> Failure {
         let address = server.addr().unwrap();
         let failure = self.runtime.block_on(async {
-            let failed = tokio::time::timeout(PATIENCE, server.failed()).await;
+            let failed = tokio::time::timeout(WAIT_TIMEOUT, server.failed()).await;
             failed.expect("it ends by itself")
         });
         let stopped = self.runtime.block_on(server.stop());
@@ -72,7 +72,11 @@ impl DataDirectory {
     }
 
     /// Starts on what each crash left, and asks.
-    fn after(&self, crashes: Vec<(Crash, FailingDisk)>, ask: impl Fn(Crash, &mut RawConnection)) {
+    fn after(
+        &self,
+        crashes: Vec<(CrashMode, FailingDisk)>,
+        ask: impl Fn(CrashMode, &mut RawConnection),
+    ) {
         for (crash, disk) in crashes {
             let server = self.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
@@ -82,9 +86,9 @@ impl DataDirectory {
 }
 
 /// What every crash of this moment leaves.
-fn every_crash(disk: &FailingDisk) -> Vec<(Crash, FailingDisk)> {
-    let crashes = [Crash::LoseAll, Crash::KeepAll].into_iter();
-    let crashes = crashes.chain((0..12).map(Crash::Tear));
+fn every_crash(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
+    let crashes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
+    let crashes = crashes.chain((0..12).map(CrashMode::Tear));
     crashes.map(|crash| (crash, disk.crash(crash))).collect()
 }
 
@@ -323,7 +327,7 @@ fn fs_d8_a_new_directory_on_a_full_disk_is_refused_by_name_and_begun_when_there_
         let full = io::Error::from(io::ErrorKind::StorageFull).to_string();
         assert!(text.contains(&full) && text.contains("version-2"), "{text}");
         assert!(error.source().is_none(), "the text has it all");
-        for disk in [disk.crash(Crash::LoseAll), disk] {
+        for disk in [disk.crash(CrashMode::LoseAll), disk] {
             let server = place.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
             assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
@@ -588,7 +592,7 @@ fn fs_d9_a_frozen_server_leaves_forced_writes_for_later_and_a_crash_answers_none
         let place = DataDirectory::new();
         let disk = FailingDisk::default();
         let mut two = TwoGroups::begin(&place, &disk);
-        let frozen = two.server.freeze();
+        let frozen = two.server.pause();
         place.runtime.block_on(frozen.wait());
         disk.release();
         assert!(two.first.is_silent().unwrap());
@@ -600,7 +604,7 @@ fn fs_d9_a_frozen_server_leaves_forced_writes_for_later_and_a_crash_answers_none
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
             assert_eq!(client.get("/n").as_deref(), Some(&b"one"[..]));
         } else {
-            two.server.thaw();
+            two.server.resume();
             expect_answers(&mut two.first, b"one");
             expect_answers(&mut two.second, b"two");
         }
@@ -642,7 +646,7 @@ fn fs_d10_a_stop_while_a_snapshot_is_written_leaves_nothing_of_it() {
         assert_eq!(client.create(&path, b"", 0), ErrorCode::OK);
     }
     disk.wait_until_held();
-    let torn = disk.crash(Crash::KeepAll);
+    let torn = disk.crash(CrashMode::KeepAll);
     let stopping = std::thread::spawn(move || drop(server));
     disk.release();
     stopping.join().unwrap();

@@ -6,10 +6,10 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use zk_server_lite::storage::memory::{Crash, MemoryDisk};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Disk, DiskFile};
 
-use testkit::wait::PATIENCE;
+use testkit::wait::WAIT_TIMEOUT;
 
 /// What a file is for, by its name when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl FailingDisk {
         let waited = self
             .shared
             .changed
-            .wait_timeout_while(rules, PATIENCE, |rules| rules.waiting == 0)
+            .wait_timeout_while(rules, WAIT_TIMEOUT, |rules| rules.waiting == 0)
             .unwrap();
         assert!(!waited.1.timed_out(), "nothing reached the disk");
     }
@@ -146,7 +146,7 @@ impl FailingDisk {
     }
 
     /// What a crash leaves, on a disk that works.
-    pub(crate) fn crash(&self, crash: Crash) -> Self {
+    pub(crate) fn crash(&self, crash: CrashMode) -> Self {
         Self {
             memory: self.memory.crash(crash),
             shared: Arc::default(),
@@ -179,7 +179,7 @@ impl Shared {
             // Not for ever: a test that failed meanwhile has to end too.
             rules = self
                 .changed
-                .wait_timeout_while(rules, PATIENCE, |rules| {
+                .wait_timeout_while(rules, WAIT_TIMEOUT, |rules| {
                     rules.held == Some((role, call)) && rules.let_go == 0
                 })
                 .unwrap()

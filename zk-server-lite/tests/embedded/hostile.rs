@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use testkit::raw::{self, Body, RawConnection, create, four_letter};
-use testkit::wait::{PATIENCE, wait_until};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_proto::jute::Encode;
 use zk_proto::session::{ConnectResponse, PathWatchRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
@@ -149,7 +149,7 @@ fn fs_m9_silent_slow_and_half_open_connections_cost_their_limits_only() {
     }
     witness.is_served();
     for mut stream in floods {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let mut byte = [0];
         let read = stream.read(&mut byte);
         assert!(

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use testkit::raw::{self, RawConnection, create, four_letter};
-use testkit::wait::{soon, wait_until};
+use testkit::wait::{wait_until, with_timeout};
 use zk_proto::session::{AuthPacket, MultiOp, MultiRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer};
@@ -183,7 +183,7 @@ fn exercise(server: &ZkServer, mode: &str) {
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
-        // A summary has one set of samples; see `summary_keys_follow_the_samples`.
+        // A summary has one set of samples; see `summary_metrics_reflect_samples_and_reset`.
         let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
         let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
         let count = summary.map(|name| format!("cnt_{name}"));
@@ -218,7 +218,7 @@ async fn every_mntr_key_changes_on_a_leader() {
 async fn every_mntr_key_changes_on_a_follower() {
     let builder = ZkEnsemble::builder().configure(configure);
     let ensemble = builder.start().await.unwrap();
-    let follower = (soon(ensemble.wait_for_leader()).await + 1) % 3;
+    let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;
     exercise(ensemble.member(follower).unwrap(), "follower");
 }
 
@@ -236,7 +236,7 @@ async fn no_fsync_is_counted_without_force_sync() {
 async fn leader_reports_its_learners_and_how_they_synced() {
     let builder = ZkEnsemble::builder().members(5).observers(1);
     let mut ensemble = builder.start().await.unwrap();
-    let leader = soon(ensemble.wait_for_leader()).await;
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (follower, observer) = ((leader + 1) % 5, 5);
     let monitor = Monitor::of(ensemble.member(leader).unwrap());
     let learners = |expected: [f64; 3]| {
@@ -276,7 +276,7 @@ async fn leader_reports_its_learners_and_how_they_synced() {
 #[tokio::test]
 async fn members_count_elections() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let old = soon(ensemble.wait_for_leader()).await;
+    let old = with_timeout(ensemble.wait_for_leader()).await;
     let others = [(old + 1) % 3, (old + 2) % 3];
     let monitors = others.map(|member| Monitor::of(ensemble.member(member).unwrap()));
     let before = monitors.each_ref().map(|monitor| {
@@ -298,7 +298,7 @@ async fn members_count_elections() {
 #[tokio::test]
 async fn follower_reports_forwarded_writes_as_outstanding() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    let leader = soon(ensemble.wait_for_leader()).await;
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
     let monitor = Monitor::of(ensemble.member((leader + 1) % 3).unwrap());
     let mut client = session(monitor.addr);
     ensemble.pause(leader);
@@ -314,7 +314,7 @@ async fn follower_reports_forwarded_writes_as_outstanding() {
 #[tokio::test]
 async fn follower_reports_its_id_its_sessions_and_the_loss_of_its_quorum() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let follower = (soon(ensemble.wait_for_leader()).await + 1) % 3;
+    let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;
     let addr = ensemble.member(follower).unwrap().addr().unwrap();
     let (_client, session) = RawConnection::session(addr, 10_000).unwrap();
     let dump = four_letter(addr, "dump").unwrap();

@@ -10,7 +10,7 @@ use testkit::wait::wait_until;
 use zk_proto::ErrorCode;
 use zk_server_lite::ZkServer;
 use zk_server_lite::storage::Disk;
-use zk_server_lite::storage::memory::Crash;
+use zk_server_lite::storage::memory::CrashMode;
 
 /// Starts on a directory of two folders, with a purge at the start and many snapshots.
 fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> ZkServer {
@@ -21,7 +21,7 @@ fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> 
             config.pre_alloc_kb = 0;
             config.snap_count = 10;
             config.purge_interval_hours = interval_hours;
-            config.purge_retain = retain;
+            config.snap_retain_count = retain;
         })
         .on_disk(Arc::new(disk.clone()));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -97,7 +97,7 @@ fn a_start_purges_to_the_retained_snapshots_and_the_logs_that_the_oldest_of_them
         has_all(&server, made);
         drop(server);
         // Each of those kept is enough by itself.
-        let worn = disk.crash(Crash::KeepAll);
+        let worn = disk.crash(CrashMode::KeepAll);
         for lost in left.iter().rev().take(kept - 1) {
             let path = dir.join(format!("data/version-2/snapshot.{lost:x}"));
             worn.remove(&path).unwrap();
@@ -114,7 +114,7 @@ fn fs_d11_a_power_cut_anywhere_in_a_purge_loses_nothing() {
     let made = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let count = |disk: &FailingDisk, name| zxids(dir, disk, name).len();
-    let whole = disk.crash(Crash::KeepAll);
+    let whole = disk.crash(CrashMode::KeepAll);
     let server = start(dir, &whole, 1, 3);
     wait_until("a whole purge", || count(&whole, "snapshot.") == 3);
     // It does not end in the middle of one.
@@ -123,12 +123,13 @@ fn fs_d11_a_power_cut_anywhere_in_a_purge_loses_nothing() {
         let removed = count(&disk, name) - count(&whole, name);
         assert!(removed >= 4, "{removed} of {name}");
         for passing in 0..removed {
-            let disk = disk.crash(Crash::KeepAll);
+            let disk = disk.crash(CrashMode::KeepAll);
             disk.hold_after(passing, role, Call::Remove);
             let server = start(dir, &disk, 1, 3);
             disk.wait_until_held();
-            let tear = Crash::Tear(passing as u64);
-            let crashes = [Crash::LoseAll, Crash::KeepAll, tear].map(|crash| disk.crash(crash));
+            let tear = CrashMode::Tear(passing as u64);
+            let crashes =
+                [CrashMode::LoseAll, CrashMode::KeepAll, tear].map(|crash| disk.crash(crash));
             disk.release();
             drop(server);
             for crash in crashes {
@@ -158,7 +159,7 @@ fn a_purge_goes_on_beside_writes_and_snapshots() {
     });
     has_all(&server, made);
     drop(server);
-    has_all(&start(dir, &disk.crash(Crash::LoseAll), 0, 3), made);
+    has_all(&start(dir, &disk.crash(CrashMode::LoseAll), 0, 3), made);
 }
 
 #[test]

@@ -194,7 +194,7 @@ fn a_server_does_not_start_where_zxids_end() {
     std::fs::rename(&before, before.with_file_name("snapshot.7fffffffffffffff")).unwrap();
     let error = place.try_start(|_| ()).unwrap_err();
     assert!(
-        matches!(error, StartError::Storage(StorageError::Exhausted { last, .. }) if last.0 == i64::MAX),
+        matches!(error, StartError::Storage(StorageError::ZxidExhausted { last, .. }) if last.0 == i64::MAX),
         "{error}"
     );
 }

@@ -112,7 +112,7 @@ fn single() -> impl Strategy<Value = Txn<'static>> {
             }
         ),
         1 => (path(), data(), acl(), int()).prop_map(|(path, data, acl, parent_cversion)| {
-            Txn::CreateContainer(PlainCreateTxn { path, data, acl, parent_cversion })
+            Txn::CreateContainer(CreateContainerTxn { path, data, acl, parent_cversion })
         }),
         1 => (path(), data(), acl(), int(), select(&OWNERS[..])).prop_map(|(path, data, acl, parent_cversion, ttl)| {
             Txn::CreateTtl(CreateTtlTxn { path, data, acl, parent_cversion, ttl })

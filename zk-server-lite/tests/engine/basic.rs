@@ -166,7 +166,7 @@ fn a_session_ends_with_its_ephemeral_nodes() {
     (again.session, again.passwd) = (owner.session, owner.passwd.clone());
     let refused = harness.handshake(&mut again, 1000, Zxid(0)).unwrap();
     assert_eq!((refused.timeout, refused.session_id), (0, SessionId(0)));
-    assert_eq!(harness.closed(&again), Some(CloseReason::SessionRefused));
+    assert_eq!(harness.closed(&again), Some(CloseReason::SessionRejected));
 }
 
 /// The list of a closeSession is what the session will own when it is applied, not what it owns now.

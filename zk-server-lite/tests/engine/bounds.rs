@@ -52,11 +52,11 @@ fn piece<T>(harness: &mut Harness, step: u64, call: impl FnOnce(&mut Harness) ->
     let result = call(harness);
     let done = harness.engine.work().since(before);
     assert!(
-        done.items <= Budget::PIECE.items + step,
+        done.items <= Budget::DEFAULT_LIMIT.items + step,
         "{done:?} in one piece"
     );
     assert!(
-        done.bytes <= Budget::PIECE.bytes + (step << 10),
+        done.bytes <= Budget::DEFAULT_LIMIT.bytes + (step << 10),
         "{done:?} in one piece"
     );
     result
@@ -70,12 +70,12 @@ fn finish(harness: &mut Harness, step: u64, mut between: impl FnMut(&mut Harness
     loop {
         piece(harness, step, Harness::force);
         pieces += 1;
-        if !harness.engine.is_behind() && !harness.offer() {
+        if !harness.engine.has_pending() && !harness.offer() {
             return pieces;
         }
         between(harness);
         piece(harness, step, |harness| {
-            harness.engine.go_on(harness.now(), harness.wall());
+            harness.engine.run_pending(harness.now(), harness.wall());
         });
         pieces += 1;
     }
@@ -301,7 +301,7 @@ fn very_many_connections_that_waited_for_the_log_are_read_again_in_pieces() {
     assert!(
         clients
             .iter()
-            .all(|client| harness.engine.may_read(client.conn))
+            .all(|client| harness.engine.can_read(client.conn))
     );
 }
 
@@ -397,8 +397,8 @@ fn steady_writes_hold_up_neither_events_nor_the_end_of_sessions() {
         if let Some(out) = harness.engine.output(writer.conn) {
             out.clear();
         }
-        if harness.engine.is_behind() {
-            harness.engine.go_on(harness.now(), harness.wall());
+        if harness.engine.has_pending() {
+            harness.engine.run_pending(harness.now(), harness.wall());
         }
         harness.now_ms += 5;
         if harness
@@ -442,7 +442,7 @@ fn steady_reads_hold_up_no_write() {
         if let Some(out) = harness.engine.output(reader.conn) {
             out.clear();
         }
-        harness.engine.go_on(harness.now(), harness.wall());
+        harness.engine.run_pending(harness.now(), harness.wall());
         if !harness.received(&mut writer).is_empty() {
             answered += 1;
             harness.send(&mut writer, OpCode::SET_DATA, &set("/", Bytes::new()));
@@ -481,7 +481,7 @@ fn a_snapshot_looks_at_few_nodes_bytes_and_lists_at_a_time() {
         }
     }
     let tree = harness.engine.tree();
-    let mut cursor = tree.begin_snapshot();
+    let mut cursor = tree.start_snapshot();
     let (mut out, mut pieces) = (BytesMut::new(), 0);
     while !tree.snapshot_acls(&mut cursor, PIECE, &mut out) {
         assert!(out.len() as u64 <= PIECE.bytes + 100);

@@ -607,9 +607,9 @@ fn sequence_numbers_end_where_javas_do() {
                 stat,
                 ..NodeEntry::default()
             };
-            database.node(&entry).unwrap();
+            database.restore_node(&entry).unwrap();
         }
-        database.snapshot_loaded(Zxid(1), None);
+        database.on_snapshot_loaded(Zxid(1), None);
         Harness::with(config(), database)
     };
     let sequential = create(Some("/p/a-"), open(), 2);

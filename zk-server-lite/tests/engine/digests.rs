@@ -34,7 +34,9 @@ fn run(steps: &[(Step, Pace)]) -> Result<(), TestCaseError> {
         };
         if let Some(told) = told {
             let (now, wall) = (harness.now(), harness.wall());
-            harness.engine.peer(PeerEvent::Written(told), now, wall);
+            harness
+                .engine
+                .on_peer_event(PeerEvent::Persisted(told), now, wall);
         }
     }
     // The last write speaks for all before it.

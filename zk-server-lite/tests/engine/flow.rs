@@ -17,7 +17,7 @@ const DATA: usize = 30_000;
 
 fn harness() -> Harness {
     Harness::new(EngineConfig {
-        max_unsent: WINDOW,
+        max_unsent_bytes: WINDOW,
         global_outstanding_limit: 10,
         ..config()
     })
@@ -129,13 +129,13 @@ fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
     frames.push_back(set(9, "/a", 1));
     offer(&mut harness, &client, &mut frames);
     assert_eq!(frames.len(), 5, "three replies fit, and one is over");
-    assert!(!harness.engine.may_read(client.conn));
+    assert!(!harness.engine.can_read(client.conn));
     harness.commit();
     let arrived = replies(&mut harness, &mut client);
     assert_eq!(arrived.len(), 5);
     assert!(arrived[1..].iter().all(|(_, length)| *length > DATA));
     // Nothing is in process any more: the rest comes.
-    assert!(harness.engine.may_read(client.conn));
+    assert!(harness.engine.can_read(client.conn));
     offer(&mut harness, &client, &mut frames);
     harness.commit();
     assert_eq!(replies(&mut harness, &mut client).len(), 5);
@@ -164,8 +164,8 @@ fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
 #[test]
 fn a_reply_that_would_be_too_long_is_refused_before_it_is_there() {
     let mut harness = Harness::new(EngineConfig {
-        max_unsent: 200_000,
-        max_txn: 150_000,
+        max_unsent_bytes: 200_000,
+        max_txn_bytes: 150_000,
         ..config()
     });
     let mut client = harness.connect();
@@ -262,7 +262,7 @@ fn only_events_that_nobody_takes_cut_a_client_off() {
             ErrorCode::OK
         );
     }
-    assert_eq!(harness.closed(&deaf), Some(CloseReason::NotReading));
+    assert_eq!(harness.closed(&deaf), Some(CloseReason::SlowClient));
     assert!(harness.engine.output(deaf.conn).unwrap().is_empty());
 }
 
@@ -271,12 +271,12 @@ fn a_client_with_too_much_in_process_is_not_read() {
     let mut harness = harness();
     let (mut busy, mut other) = (harness.connect(), harness.connect());
     for at in 0..11 {
-        assert!(harness.engine.may_read(busy.conn), "{at}");
+        assert!(harness.engine.can_read(busy.conn), "{at}");
         harness.send(&mut busy, OpCode::CREATE, &create(&format!("/{at}"), "", 0));
     }
-    assert!(!harness.engine.may_read(busy.conn));
+    assert!(!harness.engine.can_read(busy.conn));
     // Who has nothing in process is read and served.
-    assert!(harness.engine.may_read(other.conn));
+    assert!(harness.engine.can_read(other.conn));
     assert_eq!(harness.engine.outstanding(), 11);
     let get = PathWatchRequest {
         path: "/".into(),
@@ -289,7 +289,7 @@ fn a_client_with_too_much_in_process_is_not_read() {
     dirty.clear();
     harness.commit();
     harness.engine.take_dirty(&mut dirty);
-    assert!(dirty.contains(&busy.conn) && harness.engine.may_read(busy.conn));
+    assert!(dirty.contains(&busy.conn) && harness.engine.can_read(busy.conn));
     assert_eq!(harness.received(&mut busy).len(), 11);
 }
 
@@ -320,9 +320,11 @@ fn a_client_whose_output_waits_lives_as_long_as_it_takes_some() {
         let client = harness.connect_for(1000);
         let there = outlives(&mut harness, &client, |harness, step| {
             let now = harness.now();
-            harness.engine.unsent(client.conn, left(step), now);
-            assert!(!harness.engine.may_read(client.conn));
-            let tried_again: Vec<_> = harness.engine.unread_for_output(None).collect();
+            harness
+                .engine
+                .set_unsent_bytes(client.conn, left(step), now);
+            assert!(!harness.engine.can_read(client.conn));
+            let tried_again: Vec<_> = harness.engine.paused_by_output(None).collect();
             assert!(tried_again == [client.conn] || harness.closed(&client).is_some());
         });
         assert_eq!(there, lives, "case {number}");
@@ -332,8 +334,10 @@ fn a_client_whose_output_waits_lives_as_long_as_it_takes_some() {
     let client = harness.connect_for(1000);
     let there = outlives(&mut harness, &client, |harness, step| {
         let now = harness.now();
-        harness.engine.unsent(client.conn, 1000 - step, now);
-        assert!(step > 2 || harness.engine.may_read(client.conn));
+        harness
+            .engine
+            .set_unsent_bytes(client.conn, 1000 - step, now);
+        assert!(step > 2 || harness.engine.can_read(client.conn));
     });
     assert!(!there);
 }
@@ -349,7 +353,7 @@ fn a_slow_log_ends_no_session_that_waits_for_it_and_keeps_none_that_does_not() {
     }
     harness.send(&mut waiting, OpCode::CREATE, &create("/waiting", "", 0));
     for client in [&waiting, &dead] {
-        assert!(!harness.engine.may_read(client.conn));
+        assert!(!harness.engine.can_read(client.conn));
     }
     let mut appends = Vec::new();
     harness.engine.take_appends(&mut appends);
@@ -362,11 +366,11 @@ fn a_slow_log_ends_no_session_that_waits_for_it_and_keeps_none_that_does_not() {
         if step == 5 {
             assert_eq!(harness.closed(&dead), None);
             let now = harness.now();
-            harness.engine.committed(first, now);
+            harness.engine.on_persisted(first, now);
             let mut dirty = Vec::new();
             harness.engine.take_dirty(&mut dirty);
-            assert!(dirty.contains(&dead.conn) && harness.engine.may_read(dead.conn));
-            assert!(!harness.engine.may_read(waiting.conn));
+            assert!(dirty.contains(&dead.conn) && harness.engine.can_read(dead.conn));
+            assert!(!harness.engine.can_read(waiting.conn));
         }
     });
     assert!(there, "its pings wait behind its unanswered write");
@@ -393,7 +397,7 @@ impl Driven {
         if !self.blocked {
             self.take(harness);
         }
-        self.may_read = harness.engine.may_read(self.client.conn);
+        self.may_read = harness.engine.can_read(self.client.conn);
     }
 
     /// Takes what there is. Replies come in the order of requests, and a read sees what was written before it.
@@ -424,7 +428,7 @@ fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
     for seed in 0..testkit::scaled(30, 200) {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut harness = Harness::new(EngineConfig {
-            max_unsent: 20_000,
+            max_unsent_bytes: 20_000,
             global_outstanding_limit: random.usize(3..40),
             ..config()
         });
@@ -495,7 +499,9 @@ fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
                     } else {
                         0
                     };
-                    harness.engine.unsent(one.client.conn, one.held, now);
+                    harness
+                        .engine
+                        .set_unsent_bytes(one.client.conn, one.held, now);
                     one.collect(&mut harness);
                 }
                 3 => {
@@ -511,10 +517,10 @@ fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
                 }
                 4 => {
                     if let Some(safe) = safe.take() {
-                        harness.engine.committed(safe, now);
+                        harness.engine.on_persisted(safe, now);
                     }
                 }
-                _ => harness.engine.go_on(now, wall),
+                _ => harness.engine.run_pending(now, wall),
             }
             harness.engine.take_dirty(&mut dirty);
             for conn in dirty.drain(..) {

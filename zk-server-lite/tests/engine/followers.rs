@@ -7,8 +7,8 @@ use zk_proto::OpCode;
 use zk_proto::jute::Encode;
 use zk_proto::quorum::ServerId;
 use zk_proto::session::ConnectRequest;
-use zk_server_lite::pipeline::{CloseReason, EngineConfig, Order, PeerEvent};
-use zk_zab::{Link, Ticket};
+use zk_server_lite::pipeline::{CloseReason, Command, EngineConfig, PeerEvent};
+use zk_zab::{QuorumConnId, Ticket};
 
 use crate::support::{Client, Harness, config, create};
 
@@ -19,7 +19,7 @@ const OTHER: usize = 1;
 struct Pair {
     members: [Harness; 2],
     /// The other end of each connection.
-    links: BTreeMap<(usize, Link), Link>,
+    links: BTreeMap<(usize, QuorumConnId), QuorumConnId>,
     /// Nothing becomes durable at the leader.
     stands: bool,
     /// What is to become durable when the leader's disk goes on.
@@ -35,11 +35,11 @@ impl Pair {
             written: None,
         };
         for (at, id) in [(LEADER, ServerId(2)), (OTHER, ServerId(1))] {
-            pair.tell(at, PeerEvent::Connected(id, true));
+            pair.tell(at, PeerEvent::ElectionConnectionChanged(id, true));
         }
         for _ in 0..1000 {
             pair.talk();
-            if pair.members.iter().all(|member| member.engine.serves()) {
+            if pair.members.iter().all(|member| member.engine.is_serving()) {
                 return pair;
             }
             pair.wait(10);
@@ -49,14 +49,16 @@ impl Pair {
 
     fn tell(&mut self, at: usize, event: PeerEvent) {
         let member = &mut self.members[at];
-        member.engine.peer(event, member.now(), member.wall());
+        member
+            .engine
+            .on_peer_event(event, member.now(), member.wall());
     }
 
     fn wait(&mut self, ms: u64) {
         for member in &mut self.members {
             member.now_ms += ms;
             let (now, wall) = (member.now(), member.wall());
-            member.engine.tick_as_member(now, wall);
+            member.engine.tick_quorum(now, wall);
             member.engine.tick(now, wall);
         }
     }
@@ -67,14 +69,16 @@ impl Pair {
             let [leader, other] = &mut self.members;
             other.commit();
             if self.stands {
-                while leader.engine.is_behind() {
-                    leader.engine.go_on(leader.now(), leader.wall());
+                while leader.engine.has_pending() {
+                    leader.engine.run_pending(leader.now(), leader.wall());
                 }
                 self.written = leader.write().or(self.written);
             } else {
                 if let Some(last) = self.written.take() {
                     let (now, wall) = (leader.now(), leader.wall());
-                    leader.engine.peer(PeerEvent::Written(last), now, wall);
+                    leader
+                        .engine
+                        .on_peer_event(PeerEvent::Persisted(last), now, wall);
                 }
                 leader.commit();
             }
@@ -91,25 +95,28 @@ impl Pair {
         }
     }
 
-    fn execute(&mut self, from: usize, order: Order) {
+    fn execute(&mut self, from: usize, order: Command) {
         let to = 1 - from;
         match order {
-            Order::Vote(_, said) => {
+            Command::SendVote(_, said) => {
                 let id = [ServerId(1), ServerId(2)][from];
                 self.tell(to, PeerEvent::Vote(id, said));
             }
-            Order::Dial(link, _) => {
-                let theirs = self.members[to].engine.next_link().expect("it is a member");
+            Command::Connect(link, _) => {
+                let theirs = self.members[to]
+                    .engine
+                    .next_quorum_conn_id()
+                    .expect("it is a member");
                 self.links
                     .extend([((from, link), theirs), ((to, theirs), link)]);
-                self.tell(to, PeerEvent::Linked(theirs));
-                self.tell(from, PeerEvent::Linked(link));
+                self.tell(to, PeerEvent::QuorumConnected(theirs));
+                self.tell(from, PeerEvent::QuorumConnected(link));
             }
-            Order::Send(link, message) => {
+            Command::Send(link, message) => {
                 let theirs = self.links[&(from, link)];
                 self.tell(to, PeerEvent::Message(theirs, message));
             }
-            Order::Role(_) => {}
+            Command::RoleChanged(_) => {}
             order => panic!("neither has anything that the other lacks: {order:?}"),
         }
     }
@@ -150,15 +157,15 @@ fn is_read(clients: usize, length: usize) -> bool {
         let create = create(&format!("/{at}"), &data, 0);
         member.send(client, OpCode::CREATE, &create);
     }
-    let is_read = member.engine.may_read(busy.conn);
-    assert!(member.engine.may_read(idle.conn), "it waits for nothing");
+    let is_read = member.engine.can_read(busy.conn);
+    assert!(member.engine.can_read(idle.conn), "it waits for nothing");
     let mut dirty = Vec::new();
     member.engine.take_dirty(&mut dirty);
     dirty.clear();
     pair.talk();
     let member = &mut pair.members[OTHER];
     member.engine.take_dirty(&mut dirty);
-    assert!(dirty.contains(&busy.conn) && member.engine.may_read(busy.conn));
+    assert!(dirty.contains(&busy.conn) && member.engine.can_read(busy.conn));
     assert_eq!(member.received(&mut busy).len(), 1);
     is_read
 }
@@ -179,13 +186,13 @@ fn a_session_lives_whose_client_is_not_read_because_the_leader_is_slow() {
     for at in 0..11 {
         member.send(&mut busy, OpCode::CREATE, &create(&format!("/{at}"), "", 0));
     }
-    assert!(!member.engine.may_read(busy.conn));
+    assert!(!member.engine.can_read(busy.conn));
     pair.stands = true;
     for _ in 0..40 {
         pair.wait(50);
         pair.talk();
     }
-    assert!(!pair.members[OTHER].engine.may_read(busy.conn));
+    assert!(!pair.members[OTHER].engine.can_read(busy.conn));
     pair.stands = false;
     pair.talk();
     let member = &mut pair.members[OTHER];

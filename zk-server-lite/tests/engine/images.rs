@@ -5,7 +5,7 @@ use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
 use zk_proto::session::{MultiOp, MultiRequest, Request};
 use zk_proto::txn::decode_txn;
 use zk_proto::{OpCode, Zxid};
-use zk_server_lite::pipeline::{Budget, ImageReader, Order, PeerEvent, Work};
+use zk_server_lite::pipeline::{Budget, Command, PeerEvent, SnapshotDecoder, Work};
 
 use crate::support::{Client, Harness, Raw, config, create};
 use crate::tree_image::image;
@@ -15,7 +15,9 @@ const NODES: usize = 10_000;
 /// Tells the engine something; says how much work that was.
 fn tell(harness: &mut Harness, event: PeerEvent) -> Work {
     let before = harness.engine.work();
-    harness.engine.peer(event, harness.now(), harness.wall());
+    harness
+        .engine
+        .on_peer_event(event, harness.now(), harness.wall());
     let work = harness.engine.work().since(before);
     harness.commit();
     work
@@ -67,14 +69,14 @@ fn an_image_comes_in_pieces_and_clients_write_between_them() {
     }
 
     // A member comes that has nothing.
-    let link = harness.engine.next_link().unwrap();
+    let link = harness.engine.next_quorum_conn_id().unwrap();
     let info = LearnerInfo {
         id: ServerId(2),
         protocol: LearnerInfo::PROTOCOL,
         config_version: Some(0),
-        more: Bytes::from_static(b"zk-zab 1"),
+        extension: Bytes::from_static(b"zk-zab 1"),
     };
-    tell(&mut harness, PeerEvent::Linked(link));
+    tell(&mut harness, PeerEvent::QuorumConnected(link));
     let greets = QuorumMessage::ObserverInfo(Zxid(0), info);
     tell(&mut harness, PeerEvent::Message(link, greets));
     harness.orders.clear();
@@ -89,25 +91,25 @@ fn an_image_comes_in_pieces_and_clients_write_between_them() {
         assert!(!orders.is_empty(), "nothing more comes");
         for order in orders {
             match order {
-                Order::Send(_, QuorumMessage::Snap(zxid)) => {
-                    reader = Some(ImageReader::new(zxid, true));
+                Command::Send(_, QuorumMessage::Snap(zxid)) => {
+                    reader = Some(SnapshotDecoder::new(zxid, true));
                 }
-                Order::Image(_, piece) => {
+                Command::SendSnapshotChunk(_, piece) => {
                     pieces += 1;
                     assert!(piece.len() < 1 << 20);
-                    if reader.as_mut().unwrap().read(piece).unwrap() {
+                    if reader.as_mut().unwrap().decode_chunk(piece).unwrap() {
                         state = reader.take().map(|reader| reader.finish().0);
                     }
                     write(&mut harness, &mut client, &mut random, pieces);
-                    let work = tell(&mut harness, PeerEvent::ImageGoesOn(link));
-                    assert!(work.items <= Budget::PIECE.items, "{work:?}");
+                    let work = tell(&mut harness, PeerEvent::SnapshotProgress(link));
+                    assert!(work.items <= Budget::DEFAULT_LIMIT.items, "{work:?}");
                 }
                 // What was agreed on meanwhile is applied to what the image has, some of it again.
-                Order::Send(_, QuorumMessage::Proposal(_, bytes)) => {
+                Command::Send(_, QuorumMessage::Proposal(_, bytes)) => {
                     let (header, txn, digest) = decode_txn(&bytes).unwrap();
                     state.as_mut().unwrap().replay(&header, &txn, digest);
                 }
-                Order::Send(_, QuorumMessage::NewLeader(..)) => is_complete = true,
+                Command::Send(_, QuorumMessage::NewLeader(..)) => is_complete = true,
                 _ => {}
             }
         }

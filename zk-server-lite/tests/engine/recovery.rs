@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use zk_proto::Zxid;
 use zk_server_lite::pipeline::{Database, Engine, EngineConfig};
-use zk_server_lite::storage::{RealDisk, RecoverOptions, Recovered, recover};
+use zk_server_lite::storage::{RealDisk, RecoverOptions, RecoveryReport, recover};
 use zk_server_lite::time::Time;
 
 fn sample(name: &str) -> PathBuf {
@@ -15,11 +15,11 @@ fn sample(name: &str) -> PathBuf {
         .join("version-2")
 }
 
-fn load(directory: &Path) -> (Recovered, Database) {
+fn load(directory: &Path) -> (RecoveryReport, Database) {
     load_from(directory, directory)
 }
 
-fn load_from(directory: &Path, logs: &Path) -> (Recovered, Database) {
+fn load_from(directory: &Path, logs: &Path) -> (RecoveryReport, Database) {
     let options = RecoverOptions {
         repair: false,
         ..RecoverOptions::default()

@@ -239,13 +239,16 @@ fn force(harness: &mut Harness, pace: Pace) {
         Pace::ForcesAll => last,
     };
     let now = harness.now();
-    harness.engine.committed(Zxid(up_to), now);
+    harness.engine.on_persisted(Zxid(up_to), now);
 }
 
 /// Runs steps while the log keeps its pace and the engine does `piece` in each call. Returns all there was to see: the log,
 /// what each client received, and the events of those that watch.
 fn paced(steps: &[(Step, Pace)], piece: Work) -> (Harness, Vec<Vec<Received>>) {
-    let mut harness = Harness::new(EngineConfig { piece, ..config() });
+    let mut harness = Harness::new(EngineConfig {
+        work_limit: piece,
+        ..config()
+    });
     let mut clients: Vec<Client> = (0..2).map(|_| harness.connect()).collect();
     let mut watchers: Vec<Client> = (0..20).map(|_| harness.connect()).collect();
     for watcher in &mut watchers {
@@ -324,7 +327,7 @@ fn how_late_and_how_slow_does_not_matter(
         .map(|(step, _)| (step.clone(), Pace::ForcesAll))
         .collect();
     let (late, told_late) = paced(steps, piece);
-    let (prompt, told_promptly) = paced(&at_once, Budget::PIECE);
+    let (prompt, told_promptly) = paced(&at_once, Budget::DEFAULT_LIMIT);
     prop_assert_eq!(&late.log, &prompt.log);
     prop_assert_eq!(told_late, told_promptly);
     prop_assert_eq!(image(late.engine.tree()), image(prompt.engine.tree()));
@@ -353,7 +356,7 @@ proptest! {
         steps in prop::collection::vec((step(), pace()), 1..80),
         items in prop_oneof![Just(1), 2..100_u64],
     ) {
-        how_late_and_how_slow_does_not_matter(&steps, Work { items, ..Budget::PIECE })?;
+        how_late_and_how_slow_does_not_matter(&steps, Work { items, ..Budget::DEFAULT_LIMIT })?;
     }
 }
 

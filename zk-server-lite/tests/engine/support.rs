@@ -11,10 +11,10 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::pipeline::{
-    Append, CloseReason, ConnId, Database, Engine, EngineConfig, Order, PeerEvent,
+    Append, CloseReason, Command, ConnId, Database, Engine, EngineConfig, PeerEvent,
 };
 use zk_server_lite::time::Time;
-use zk_zab::{Ensemble, Limits, Member, Ticket, Write};
+use zk_zab::{Member, QuorumConfig, Ticket, Timeouts, Write};
 
 /// Wall clock at the start of every test.
 pub(crate) const WALL: i64 = 1_700_000_000_000;
@@ -25,7 +25,7 @@ pub(crate) struct Harness {
     pub(crate) now_ms: u64,
     pub(crate) log: Vec<Append>,
     /// What a member wants from others.
-    pub(crate) orders: Vec<Order>,
+    pub(crate) orders: Vec<Command>,
     next: u64,
     /// Frames that the engine has not taken yet.
     waiting: BTreeMap<ConnId, VecDeque<Bytes>>,
@@ -55,7 +55,7 @@ pub(crate) fn config() -> EngineConfig {
         min_session_timeout: 200,
         max_session_timeout: 10_000,
         extended_types: true,
-        session_start: 77,
+        session_id_seed: 77,
         secret: Some([7; 32].into()),
         ..EngineConfig::default()
     }
@@ -75,27 +75,32 @@ impl Harness {
     pub(crate) fn leader(config: EngineConfig) -> Self {
         let mut harness = Self::member(config, ServerId(1));
         harness.commit();
-        assert!(harness.engine.serves(), "nobody else votes");
+        assert!(harness.engine.is_serving(), "nobody else votes");
         harness
     }
 
     /// A member of an ensemble in which the first has the only vote.
     pub(crate) fn member(config: EngineConfig, id: ServerId) -> Self {
-        let limits = Limits {
-            tick: config.tick,
-            init: 10,
-            sync: 5,
+        let limits = Timeouts {
+            tick_time: config.tick,
+            init_limit: 10,
+            sync_limit: 5,
         };
         let member = Member::start(
             std::time::Duration::ZERO,
             id,
-            Ensemble::majority([ServerId(1)]),
+            QuorumConfig::majority([ServerId(1)]),
             Bytes::from_static(b"version=0"),
             limits,
-            zk_zab::Found::default(),
+            zk_zab::RecoveredState::default(),
         );
         let database = Database::empty(config.extended_types);
-        Self::of(Engine::join(config, database, member, Time::default()))
+        Self::of(Engine::join_quorum(
+            config,
+            database,
+            member,
+            Time::default(),
+        ))
     }
 
     fn of(engine: Engine) -> Self {
@@ -129,9 +134,10 @@ impl Harness {
             self.force();
             if let Some(last) = self.write() {
                 let (now, wall) = (self.now(), self.wall());
-                self.engine.peer(PeerEvent::Written(last), now, wall);
-            } else if self.engine.is_behind() {
-                self.engine.go_on(self.now(), self.wall());
+                self.engine
+                    .on_peer_event(PeerEvent::Persisted(last), now, wall);
+            } else if self.engine.has_pending() {
+                self.engine.run_pending(self.now(), self.wall());
             } else if !self.offer() {
                 return;
             }
@@ -141,9 +147,9 @@ impl Harness {
     /// Takes what a member wants to have on disk. What is not told to be there is on its way.
     pub(crate) fn write(&mut self) -> Option<Ticket> {
         let (mut orders, mut last) = (Vec::new(), None);
-        self.engine.take_orders(&mut orders);
+        self.engine.take_commands(&mut orders);
         for order in orders {
-            let Order::Write(ticket, write) = order else {
+            let Command::Write(ticket, write) = order else {
                 self.orders.push(order);
                 continue;
             };
@@ -165,7 +171,7 @@ impl Harness {
         if let Some(last) = appends.last() {
             let zxid = last.zxid;
             self.log.append(&mut appends);
-            self.engine.committed(zxid, self.now());
+            self.engine.on_persisted(zxid, self.now());
         }
     }
 
@@ -319,7 +325,7 @@ impl Harness {
         }
         panic!(
             "no reply to {op:?}, closed: {:?}",
-            self.engine.wants_close(client.conn)
+            self.engine.close_reason(client.conn)
         );
     }
 
@@ -334,7 +340,7 @@ impl Harness {
     }
 
     pub(crate) fn closed(&self, client: &Client) -> Option<CloseReason> {
-        self.engine.wants_close(client.conn)
+        self.engine.close_reason(client.conn)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Decode, Reader};
-use zk_proto::quota::Track;
+use zk_proto::quota::StatsTrack;
 use zk_proto::txn::{AclEntry, NodeEntry, SnapshotDigest, decode_txn};
 use zk_proto::{EphemeralOwner, SessionId, StatPersisted, Zxid};
 use zk_server_lite::pipeline::{Append, Database, Work};
@@ -27,7 +27,7 @@ impl Walk {
             acls: BytesMut::new(),
             has_acls: false,
             nodes: BytesMut::new(),
-            cursor: tree.begin_snapshot(),
+            cursor: tree.start_snapshot(),
             digest: None,
         }
     }
@@ -53,13 +53,13 @@ impl Walk {
         let digest = self.digest.expect("the snapshot is complete");
         let mut database = Database::for_restore(extended_types);
         for (session, timeout) in &self.sessions {
-            database.session(*session, *timeout);
+            database.restore_session(*session, *timeout);
         }
         let acls = self.acls.clone().freeze();
         let mut reader = Reader::new(&acls, "snapshot");
         for _ in 0..self.cursor.acl_count() {
             let entry = AclEntry::decode(&mut reader).unwrap();
-            database.acl(entry.id, &entry.acl.unwrap());
+            database.restore_acl(entry.id, &entry.acl.unwrap());
         }
         assert_eq!(reader.remaining(), 0);
         let nodes = self.nodes.clone().freeze();
@@ -67,10 +67,10 @@ impl Walk {
         // The mark that ends the tree takes five bytes.
         while reader.remaining() > 5 {
             let entry = NodeEntry::decode(&mut reader).unwrap();
-            database.node(&entry).unwrap();
+            database.restore_node(&entry).unwrap();
         }
         let digest = (digest.zxid, digest.digest as u64);
-        database.snapshot_loaded(self.cursor.zxid, Some(digest));
+        database.on_snapshot_loaded(self.cursor.zxid, Some(digest));
         replay(&mut database, self.cursor.zxid, log);
         assert_eq!(database.digest_mismatch(), None);
         database
@@ -89,10 +89,10 @@ impl JavaWalk {
     pub(crate) fn begin(tree: &DataTree, sessions: Vec<(SessionId, i32)>) -> Self {
         let mut database = Database::for_restore(true);
         for (session, timeout) in sessions {
-            database.session(session, timeout);
+            database.restore_session(session, timeout);
         }
-        for (id, list) in tree.acls().stored() {
-            database.acl(id, list);
+        for (id, list) in tree.acls().iter_stored() {
+            database.restore_acl(id, list);
         }
         Self {
             zxid: tree.last_zxid(),
@@ -123,7 +123,7 @@ impl JavaWalk {
                     pzxid: Zxid(stat.pzxid),
                 },
             };
-            self.database.node(&entry).unwrap();
+            self.database.restore_node(&entry).unwrap();
             let children = tree.children(id).map(|name| format!("{path}/{name}"));
             self.todo.extend(children);
         }
@@ -132,7 +132,7 @@ impl JavaWalk {
     /// Loads it, and replays what the log has above it.
     pub(crate) fn restore(mut self, log: &[Append]) -> Database {
         assert!(self.todo.is_empty());
-        self.database.snapshot_loaded(self.zxid, None);
+        self.database.on_snapshot_loaded(self.zxid, None);
         replay(&mut self.database, self.zxid, log);
         self.database
     }
@@ -249,7 +249,11 @@ pub(crate) fn audit_usage(tree: &DataTree) {
             todo.extend(tree.children(id).map(|name| format!("{path}/{name}")));
         }
         let noted = tree.node(stats).data().unwrap();
-        assert_eq!(noted, Track::usage(count, bytes).as_bytes(), "{subject}");
+        assert_eq!(
+            noted,
+            StatsTrack::format_usage(count, bytes).as_bytes(),
+            "{subject}"
+        );
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use crate::support::{Model, create, initial, recover_model, write_snapshot};
 use zk_proto::Zxid;
-use zk_server_lite::storage::memory::{Crash, MemoryDisk};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{
-    Compression, Disk, LogOptions, LogReader, StorageError, TxnLog, Warning,
+    Compression, Disk, LogOptions, LogReader, RecoveryWarning, StorageError, TxnLog,
 };
 
 /// A disk with an initial snapshot and a log of `count` creates, each forced.
@@ -34,7 +34,7 @@ fn written(count: i64, options: LogOptions) -> MemoryDisk {
             format!("data {zxid}").as_bytes(),
         );
         log.append([(Zxid(zxid), &payload[..])]).unwrap();
-        log.force().unwrap();
+        log.fsync().unwrap();
     }
     log.close().unwrap();
     disk
@@ -90,7 +90,7 @@ fn fs_d2_a_log_cut_at_any_byte_of_its_last_records_keeps_all_before_it() {
             let next = kept as i64 + 1;
             let payload = create(next, "/after", b"x");
             log.append([(Zxid(next), &payload[..])]).unwrap();
-            log.force().unwrap();
+            log.fsync().unwrap();
             let (again, model) = recover_model(&disk).unwrap();
             assert_eq!(again.last_zxid, Zxid(next));
             assert!(again.warnings.is_empty(), "cut {cut}: {:?}", again.warnings);
@@ -115,7 +115,7 @@ fn fs_d4_a_flipped_bit_of_a_log_is_refused_or_ends_it_at_the_last_entry() {
         disk.put(path, &flipped);
         let at = (bit / 8) as u64;
         match recover_model(&disk) {
-            Err(StorageError::Damaged { file, offset, .. }) => {
+            Err(StorageError::Corrupt { file, offset, .. }) => {
                 assert_eq!(file, path);
                 assert!(
                     offset <= at && at < starts[3],
@@ -131,7 +131,10 @@ fn fs_d4_a_flipped_bit_of_a_log_is_refused_or_ends_it_at_the_last_entry() {
                     at >= starts[3],
                     "bit {bit}: damage in the middle went unseen"
                 );
-                assert!(matches!(recovered.warnings[..], [Warning::TornTail { .. }]));
+                assert!(matches!(
+                    recovered.warnings[..],
+                    [RecoveryWarning::TornTail { .. }]
+                ));
                 assert_eq!(model.nodes, without_last.nodes, "bit {bit}");
             }
         }
@@ -201,14 +204,14 @@ fn fs_d6_a_missing_log_file_is_a_hole() {
             log.roll().unwrap();
         }
     }
-    log.force().unwrap();
+    log.fsync().unwrap();
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(9));
     for (missing, previous, found) in [("log.1", 0, 4), ("log.4", 3, 7)] {
-        let disk = disk.crash(Crash::KeepAll);
+        let disk = disk.crash(CrashMode::KeepAll);
         disk.remove(&Path::new("/log").join(missing)).unwrap();
         let error = recover_model(&disk).unwrap_err();
         assert!(
-            matches!(error, StorageError::Hole { previous: p, found: f, .. } if p == Zxid(previous) && f == Zxid(found)),
+            matches!(error, StorageError::ZxidGap { previous: p, found: f, .. } if p == Zxid(previous) && f == Zxid(found)),
             "{missing}: {error}"
         );
     }
@@ -241,7 +244,7 @@ fn fs_d1_whatever_a_power_cut_tears_every_forced_transaction_is_back() {
                 log.append(group.iter().map(|(zxid, payload)| (*zxid, &payload[..])))
                     .unwrap();
                 if random.u8(0..4) > 0 {
-                    log.force().unwrap();
+                    log.fsync().unwrap();
                     forced = next - 1;
                 }
                 if random.u8(0..6) == 0 {
@@ -249,7 +252,11 @@ fn fs_d1_whatever_a_power_cut_tears_every_forced_transaction_is_back() {
                     forced = next - 1;
                 }
             }
-            for crash in [Crash::LoseAll, Crash::KeepAll, Crash::Tear(seed)] {
+            for crash in [
+                CrashMode::LoseAll,
+                CrashMode::KeepAll,
+                CrashMode::Tear(seed),
+            ] {
                 let left = disk.crash(crash);
                 let (recovered, model) = recover_model(&left)
                     .unwrap_or_else(|error| panic!("seed {seed} {crash:?} {preallocate}: {error}"));
@@ -260,7 +267,7 @@ fn fs_d1_whatever_a_power_cut_tears_every_forced_transaction_is_back() {
                 );
                 assert_eq!(model.zxids.len() as i64, last, "seed {seed}: no hole");
                 // And once more: what the first start repaired stays so.
-                let again = recover_model(&left.crash(Crash::Tear(seed + 1))).unwrap();
+                let again = recover_model(&left.crash(CrashMode::Tear(seed + 1))).unwrap();
                 assert_eq!(again.0.last_zxid, recovered.last_zxid);
             }
         }

@@ -8,10 +8,10 @@ use crate::support::{
 };
 use testkit::wait::wait_until;
 use zk_proto::{SessionId, Zxid};
-use zk_server_lite::storage::memory::{Crash, MemoryDisk};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{
-    Compression, DataDir, Disk, Epochs, History, LogOptions, LogReader, RealDisk, RecoverOptions,
-    StorageError, TxnLog, open_session_secret, purge,
+    Compression, DataDir, Disk, EpochFiles, HistoryOrigin, LogOptions, LogReader, RealDisk,
+    RecoverOptions, StorageError, TxnLog, open_session_secret, purge,
 };
 
 const SNAP: &str = "/snap";
@@ -35,7 +35,7 @@ fn log_of(disk: &MemoryDisk, preallocate: u64) -> TxnLog {
 fn append(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
     let payload = create(zxid, &format!("/n{zxid}"), b"data");
     log.append([(Zxid(zxid), &payload[..])])?;
-    log.force()
+    log.fsync()
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn our_log_of_javas_transactions_is_javas_log_byte_for_byte() {
     let mut log = log_of(&disk, 0);
     log.append(entries.iter().map(|entry| (entry.zxid, &entry.payload[..])))
         .unwrap();
-    log.force().unwrap();
+    log.fsync().unwrap();
     let (ours, java) = (disk.content(path).unwrap(), sample.content(path).unwrap());
     assert!(ours == java[..ours.len()], "the bytes differ");
     assert!(java[ours.len()..].iter().all(|byte| *byte == 0));
@@ -127,17 +127,17 @@ fn fs_d7_after_a_failed_force_nothing_is_acknowledged_any_more() {
     // The device works again; that proves nothing about what the failed force covered.
     assert!(matches!(
         append(&mut log, 3).unwrap_err(),
-        StorageError::Stopped { .. }
+        StorageError::LogFailed { .. }
     ));
     assert!(matches!(
-        log.force().unwrap_err(),
-        StorageError::Stopped { .. }
+        log.fsync().unwrap_err(),
+        StorageError::LogFailed { .. }
     ));
     assert!(matches!(
         log.roll().unwrap_err(),
-        StorageError::Stopped { .. }
+        StorageError::LogFailed { .. }
     ));
-    assert!(log.is_stopped());
+    assert!(log.has_failed());
     write_snapshot(
         &disk,
         Path::new(SNAP),
@@ -147,7 +147,7 @@ fn fs_d7_after_a_failed_force_nothing_is_acknowledged_any_more() {
         true,
     )
     .unwrap();
-    let (recovered, _) = recover_model(&disk.crash(Crash::LoseAll)).unwrap();
+    let (recovered, _) = recover_model(&disk.crash(CrashMode::LoseAll)).unwrap();
     assert_eq!(recovered.last_zxid, Zxid(1));
 }
 
@@ -176,7 +176,7 @@ fn fs_d8_a_full_disk_stops_the_log_but_not_what_was_acknowledged() {
     ));
     assert!(matches!(
         append(&mut log, 3).unwrap_err(),
-        StorageError::Stopped { .. }
+        StorageError::LogFailed { .. }
     ));
     // A snapshot that does not fit leaves nothing behind, and the one before it counts.
     let (_, model) = recover_with(
@@ -201,13 +201,14 @@ fn fs_d8_a_full_disk_stops_the_log_but_not_what_was_acknowledged() {
     // Nor does an epoch that does not fit replace the old one.
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.set_capacity(None);
-    let mut epochs = Epochs::open(Arc::clone(&shared), Path::new(SNAP), Zxid::new(3, 1)).unwrap();
+    let mut epochs =
+        EpochFiles::open(Arc::clone(&shared), Path::new(SNAP), Zxid::new(3, 1)).unwrap();
     disk.set_capacity(Some(0));
     assert!(epochs.set_accepted(4).is_err());
     assert_eq!(epochs.accepted(), 3);
     disk.set_capacity(None);
     assert_eq!(
-        Epochs::open(shared, Path::new(SNAP), Zxid::new(3, 1))
+        EpochFiles::open(shared, Path::new(SNAP), Zxid::new(3, 1))
             .unwrap()
             .accepted(),
         3
@@ -255,15 +256,18 @@ fn a_group_costs_one_write_and_one_force() {
     let disk = empty();
     let mut log = log_of(&disk, 0);
     append(&mut log, 1).unwrap();
-    let (writes, syncs) = (disk.writes(), disk.syncs());
+    let (writes, syncs) = (disk.write_count(), disk.sync_count());
     let group: Vec<_> = (2..66)
         .map(|zxid| (Zxid(zxid), create(zxid, "/x", &[1; 1024])))
         .collect();
     log.append(group.iter().map(|(zxid, payload)| (*zxid, &payload[..])))
         .unwrap();
-    log.force().unwrap();
-    log.force().unwrap();
-    assert_eq!((disk.writes() - writes, disk.syncs() - syncs), (1, 1));
+    log.fsync().unwrap();
+    log.fsync().unwrap();
+    assert_eq!(
+        (disk.write_count() - writes, disk.sync_count() - syncs),
+        (1, 1)
+    );
     assert!(log.size() > 64 * 1024);
 }
 
@@ -279,7 +283,7 @@ fn without_force_sync_nothing_is_forced() {
     for zxid in 1..40 {
         append(&mut log, zxid).unwrap();
     }
-    assert_eq!(disk.syncs(), 0);
+    assert_eq!(disk.sync_count(), 0);
     // txnLogSizeLimitInKb: several files.
     assert!(disk.list(Path::new(LOG)).unwrap().len() > 2);
 }
@@ -308,19 +312,19 @@ fn fs_d10_a_crash_before_the_first_entry_leaves_no_log() {
 #[test]
 fn an_empty_directory_is_new_only_if_that_is_intended() {
     let disk = empty();
-    assert_eq!(recover_model(&disk).unwrap().0.history, History::New);
+    assert_eq!(recover_model(&disk).unwrap().0.history, HistoryOrigin::New);
     let options = RecoverOptions {
         autocreate: false,
         ..RecoverOptions::default()
     };
     assert_eq!(
         recover_with(&disk, &options).unwrap().0.history,
-        History::Unproven
+        HistoryOrigin::Uninitialized
     );
     disk.put(Path::new("/initialize"), b"");
     assert_eq!(
         recover_with(&disk, &options).unwrap().0.history,
-        History::New
+        HistoryOrigin::New
     );
     assert_eq!(
         disk.content(Path::new("/initialize")),
@@ -401,7 +405,10 @@ fn purge_makes_durable_what_it_keeps_before_it_removes_anything() {
     disk.rename(newest, unforced).unwrap();
     let removed = purge(&disk, Path::new(SNAP), Path::new(LOG), 3).unwrap();
     assert_eq!(removed, [Path::new("/snap/snapshot.0")]);
-    let left = disk.crash(Crash::LoseAll).list(Path::new(SNAP)).unwrap();
+    let left = disk
+        .crash(CrashMode::LoseAll)
+        .list(Path::new(SNAP))
+        .unwrap();
     assert!(left.contains(&"snapshot.4".to_owned()), "{left:?}");
 }
 
@@ -409,13 +416,13 @@ fn purge_makes_durable_what_it_keeps_before_it_removes_anything() {
 fn epochs_survive_and_are_checked() {
     let disk = empty();
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let open = |last| Epochs::open(Arc::clone(&shared), Path::new(SNAP), last);
+    let open = |last| EpochFiles::open(Arc::clone(&shared), Path::new(SNAP), last);
     let mut epochs = open(Zxid::new(2, 7)).unwrap();
     assert_eq!((epochs.accepted(), epochs.current()), (2, 2));
     epochs.set_accepted(5).unwrap();
     epochs.set_current(4).unwrap();
     assert_eq!(
-        disk.crash(Crash::LoseAll)
+        disk.crash(CrashMode::LoseAll)
             .content(&Path::new(SNAP).join("acceptedEpoch"))
             .unwrap(),
         b"5"
@@ -468,7 +475,7 @@ fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
     dir.check_server_id(&RealDisk, 3).unwrap();
     assert!(matches!(
         dir.check_server_id(&RealDisk, 4).unwrap_err(),
-        StorageError::ForeignServer { .. }
+        StorageError::ServerIdMismatch { .. }
     ));
     let (snap_dir, log_dir) = (dir.snap_dir().to_owned(), dir.log_dir().to_owned());
     drop(dir);
@@ -476,7 +483,7 @@ fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
         std::fs::write(&path, b"").unwrap();
         let error = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap_err();
         assert!(
-            matches!(&error, StorageError::Misplaced { file } if *file == path),
+            matches!(&error, StorageError::MisplacedFile { file } if *file == path),
             "{error}"
         );
         std::fs::remove_file(path).unwrap();

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use testkit::wait::wait_until;
 use zk_proto::Zxid;
-use zk_server_lite::ensemble::{MemberDir, MemberStore};
-use zk_server_lite::storage::memory::{Crash, MemoryDisk};
-use zk_server_lite::storage::{Disk, LogOptions, StorageError, length_behind};
-use zk_zab::{Found, Txn, Write};
+use zk_server_lite::ensemble::{MemberStore, MemberStoreOptions};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::{Disk, LogOptions, StorageError, log_bytes_after};
+use zk_zab::{RecoveredState, Txn, Write};
 
 use crate::support::create;
 
@@ -21,17 +21,21 @@ fn open(disk: &MemoryDisk) -> Result<(MemberStore, State), StorageError> {
 }
 
 fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State), StorageError> {
-    let dir = MemberDir {
+    let dir = MemberStoreOptions {
         data_dir: "/".into(),
         log: LogOptions {
             preallocate,
             ..LogOptions::default()
         },
         extended_types: true,
-        ..MemberDir::default()
+        ..MemberStoreOptions::default()
     };
     let (store, database, found) = MemberStore::open(Arc::new(disk.clone()), dir)?;
-    let Found { floor, txns, .. } = &found;
+    let RecoveredState {
+        base_zxid: floor,
+        txns,
+        ..
+    } = &found;
     let last = txns.last().map_or(*floor, |txn| txn.zxid);
     assert_eq!(
         database.tree.last_zxid(),
@@ -39,7 +43,7 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State)
         "the tree is that of the log"
     );
     let epochs = (found.accepted_epoch, found.current_epoch);
-    Ok((store, (epochs.0, epochs.1, last, found.is_blank)))
+    Ok((store, (epochs.0, epochs.1, last, found.may_have_lost_log)))
 }
 
 /// What a leader would send that has nothing: a snapshot file without its header, its checksums and its digest.
@@ -62,19 +66,19 @@ fn writes() -> Vec<(Write, State)> {
         Write::Append(Txn { zxid, bytes })
     };
     vec![
-        (Write::Blank(true), (0, 0, at(0, 0), true)),
+        (Write::MayHaveLostLog(true), (0, 0, at(0, 0), true)),
         (Write::AcceptedEpoch(1), (1, 0, at(0, 0), true)),
         (Write::CurrentEpoch(1), (1, 1, at(0, 0), true)),
         (append(1, 1), (1, 1, at(1, 1), true)),
         (append(1, 2), (1, 1, at(1, 2), true)),
-        (Write::Blank(false), (1, 1, at(1, 2), false)),
+        (Write::MayHaveLostLog(false), (1, 1, at(1, 2), false)),
         (Write::AcceptedEpoch(2), (2, 1, at(1, 2), false)),
         (Write::CurrentEpoch(2), (2, 2, at(1, 2), false)),
         (append(2, 1), (2, 2, at(2, 1), false)),
         (append(2, 2), (2, 2, at(2, 2), false)),
         (Write::Truncate(at(2, 1)), (2, 2, at(2, 1), false)),
         (Write::AcceptedEpoch(5), (5, 2, at(2, 1), false)),
-        (Write::Install(at(4, 7)), (5, 4, at(4, 7), false)),
+        (Write::InstallSnapshot(at(4, 7)), (5, 4, at(4, 7), false)),
         (append(4, 8), (5, 4, at(4, 8), false)),
         (Write::CurrentEpoch(5), (5, 5, at(4, 8), false)),
         (append(5, 1), (5, 5, at(5, 1), false)),
@@ -86,7 +90,7 @@ fn write_all(disk: &MemoryDisk, image: &Bytes) -> usize {
     let Ok((mut store, _)) = open(disk) else {
         return 0;
     };
-    store.keep_image(vec![image.clone()]);
+    store.stage_snapshot(vec![image.clone()]);
     let writes = writes().into_iter();
     writes
         .take_while(|(write, _)| store.write([write.clone()]).is_ok())
@@ -101,19 +105,19 @@ fn fs_s30_a_member_starts_with_what_a_crash_has_left_at_any_step() {
         let disk = MemoryDisk::new();
         // The first start is another test's.
         open(&disk).unwrap();
-        disk.end_after(steps);
+        disk.power_off_after(steps);
         done = write_all(&disk, &image);
         let crashes = [
-            Crash::LoseAll,
-            Crash::KeepAll,
-            Crash::Tear(steps),
-            Crash::Tear(!steps),
+            CrashMode::LoseAll,
+            CrashMode::KeepAll,
+            CrashMode::Tear(steps),
+            CrashMode::Tear(!steps),
         ];
         for crash in crashes {
             let mut left = disk.crash(crash);
             // The next start may end early, too, and so may the one after it.
             for again in 0..12 {
-                left.end_after(again);
+                left.power_off_after(again);
                 drop(open(&left));
                 left = left.crash(crash);
             }
@@ -308,9 +312,9 @@ fn a_log_may_have_a_number_twice() {
     store.close().unwrap();
 
     let at = |counter| Zxid::new(1, counter);
-    let dir = MemberDir {
+    let dir = MemberStoreOptions {
         data_dir: "/".into(),
-        ..MemberDir::default()
+        ..MemberStoreOptions::default()
     };
     let (mut store, _, found) = MemberStore::open(Arc::new(disk.clone()), dir).unwrap();
     let expected = [append(1, 1, ""), append(1, 2, ""), append(1, 3, "")];
@@ -325,7 +329,7 @@ fn a_log_may_have_a_number_twice() {
 fn zeros_behind_a_log_do_not_count() {
     let disk = MemoryDisk::new();
     drop(three_epochs(&disk));
-    let length = |last| length_behind(&disk, Path::new("/version-2"), last).unwrap();
+    let length = |last| log_bytes_after(&disk, Path::new("/version-2"), last).unwrap();
     let before = length(Zxid::new(1, 1));
     assert!(before > 0);
     let mut newest = disk.content(&log_of(3)).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::support::{create, initial, recover_model, write_snapshot};
 use zk_proto::Zxid;
-use zk_server_lite::storage::memory::{Crash, MemoryDisk};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Compression, Disk, LogOptions, StorageError, TxnLog, truncate};
 
 const SNAP: &str = "/snap";
@@ -44,13 +44,13 @@ fn append(log: &mut TxnLog, zxid: i64, data: &[u8]) {
 
 fn acknowledge(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
     append(log, zxid, b"data");
-    log.force()
+    log.fsync()
 }
 
 /// Every power cut that the disk can have now leaves a history without a hole, up to `last` at least.
 fn survives(disk: &MemoryDisk, last: i64) {
-    let cuts = [Crash::LoseAll, Crash::KeepAll].into_iter();
-    for cut in cuts.chain((0..50).map(Crash::Tear)) {
+    let cuts = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
+    for cut in cuts.chain((0..50).map(CrashMode::Tear)) {
         let (recovered, model) =
             recover_model(&disk.crash(cut)).unwrap_or_else(|error| panic!("{cut:?}: {error}"));
         assert!(recovered.last_zxid >= Zxid(last), "{cut:?}: {recovered:?}");

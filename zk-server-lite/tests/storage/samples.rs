@@ -10,20 +10,25 @@ use zk_proto::txn::{Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::storage::{
-    Compression, Damage, Disk, Epochs, History, LogOptions, LogReader, RecoverOptions,
-    StorageError, TxnLog, Warning, truncate,
+    Compression, Corruption, Disk, EpochFiles, HistoryOrigin, LogOptions, LogReader,
+    RecoverOptions, RecoveryWarning, StorageError, TxnLog, truncate,
 };
 
 fn version_2(sample: &str) -> String {
     format!("{sample}/version-2")
 }
 
-fn open(sample: &str) -> (zk_server_lite::storage::Recovered, crate::support::Model) {
+fn open(
+    sample: &str,
+) -> (
+    zk_server_lite::storage::RecoveryReport,
+    crate::support::Model,
+) {
     let disk = load_sample(&version_2(sample), &version_2(sample));
     let (recovered, model) =
         recover_model(&disk).unwrap_or_else(|error| panic!("{sample}: {error}"));
     assert_eq!(model.digests_wrong, [], "{sample}");
-    assert_eq!(recovered.history, History::Restored);
+    assert_eq!(recovered.history, HistoryOrigin::Restored);
     (recovered, model)
 }
 
@@ -74,7 +79,7 @@ fn fs_d3_torn_ends_are_dropped_as_java_drops_them() {
         assert_eq!(recovered.last_zxid, Zxid(0x18), "{sample}");
         assert_eq!(recovered.replayed, 5, "{sample}");
         assert!(
-            matches!(recovered.warnings[..], [Warning::TornTail { .. }]),
+            matches!(recovered.warnings[..], [RecoveryWarning::TornTail { .. }]),
             "{sample}"
         );
     }
@@ -101,10 +106,10 @@ fn a_torn_end_is_cut_so_that_the_next_start_finds_nothing() {
 fn a_flipped_bit_before_whole_entries_is_refused_with_file_and_offset() {
     let disk = load_sample(&version_2("crc-flip"), &version_2("crc-flip"));
     let error = recover_model(&disk).unwrap_err();
-    let StorageError::Damaged {
+    let StorageError::Corrupt {
         file,
         offset,
-        damage: Damage::Torn { next },
+        corruption: Corruption::TornEntry { next },
     } = error
     else {
         panic!("{error}");
@@ -120,7 +125,7 @@ fn an_empty_last_log_is_removed() {
     assert_eq!(recovered.last_zxid, Zxid(0x19));
     assert_eq!(model.digests_wrong, []);
     assert!(
-        matches!(&recovered.warnings[..], [Warning::Headless { file }] if file.ends_with("log.1a"))
+        matches!(&recovered.warnings[..], [RecoveryWarning::MissingHeader { file }] if file.ends_with("log.1a"))
     );
     assert_eq!(disk.content(Path::new("/log/log.1a")), None);
 }
@@ -134,7 +139,7 @@ fn a_cut_snapshot_gives_way_to_the_one_before_it_and_the_log() {
     assert_eq!(model.resets, 2);
     assert!(matches!(
         recovered.warnings[..],
-        [Warning::DamagedSnapshot { .. }]
+        [RecoveryWarning::CorruptSnapshot { .. }]
     ));
 }
 
@@ -157,8 +162,8 @@ fn a_snapshot_is_not_replaced_by_an_older_one_across_a_hole() {
         matches!(
             error,
             StorageError::CannotFallBack {
-                damaged: Zxid(0x13),
-                used: Zxid(0),
+                corrupt: Zxid(0x13),
+                fallback: Zxid(0),
                 ..
             }
         ),
@@ -241,7 +246,7 @@ fn every_member_of_an_ensemble_opens_with_its_epochs() {
             "{node}: {:?}",
             recovered.warnings
         );
-        let epochs = Epochs::open(Arc::new(disk), Path::new("/snap"), recovered.last_zxid)
+        let epochs = EpochFiles::open(Arc::new(disk), Path::new("/snap"), recovered.last_zxid)
             .unwrap_or_else(|error| panic!("{node}: {error}"));
         assert!(epochs.current() <= epochs.accepted());
         assert!(recovered.last_zxid.epoch() <= epochs.current(), "{node}");
@@ -273,7 +278,7 @@ fn truncation_leaves_the_bytes_that_java_leaves() {
     );
     assert!(matches!(
         truncate(&disk, Path::new("/log"), Zxid(5)).unwrap_err(),
-        StorageError::NothingToKeep { .. }
+        StorageError::TruncateBeforeLogStart { .. }
     ));
 }
 

@@ -11,7 +11,7 @@ use zk_proto::txn::{
 use zk_proto::{Acl, OpCode, SessionId, StatPersisted, Xid, Zxid};
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::storage::{
-    Compression, Disk, RecoverOptions, Recovered, Restore, RestoreError, SnapshotWriter,
+    Compression, Disk, RecoverOptions, RecoveryReport, Restore, RestoreError, SnapshotWriter,
     StorageError, recover,
 };
 
@@ -197,15 +197,15 @@ impl Restore for Model {
         };
     }
 
-    fn session(&mut self, id: SessionId, timeout_ms: i32) {
+    fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
         self.sessions.insert(id, timeout_ms);
     }
 
-    fn acl(&mut self, id: i64, acl: Vec<Acl>) {
+    fn restore_acl(&mut self, id: i64, acl: Vec<Acl>) {
         self.acls.insert(id, acl);
     }
 
-    fn node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
         let path = entry.path.or_empty().to_owned();
         if parent(&path).is_some_and(|parent| !self.nodes.contains_key(parent)) {
             return Err(RestoreError::NoParent { path });
@@ -219,7 +219,7 @@ impl Restore for Model {
         Ok(())
     }
 
-    fn snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
+    fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
         self.last = zxid;
         match digest {
             Some((at, digest)) if at == zxid => self.compare(zxid, digest),
@@ -230,7 +230,7 @@ impl Restore for Model {
         }
     }
 
-    fn txn(
+    fn replay_txn(
         &mut self,
         header: &TxnHeader,
         txn: &Txn<'_>,
@@ -314,7 +314,7 @@ pub(crate) fn write_snapshot_to(
             acl: Some(acl.clone()),
         })
         .collect();
-    writer.write_maps(&sessions, &acls)?;
+    writer.write_sessions_and_acls(&sessions, &acls)?;
     let mut out = BytesMut::new();
     for (path, node) in &model.nodes {
         NodeEntry {
@@ -379,7 +379,7 @@ pub(crate) fn load_sample(snap: &str, log: &str) -> MemoryDisk {
 }
 
 /// Recovers `/snap` and `/log` into a fresh model.
-pub(crate) fn recover_model(disk: &MemoryDisk) -> Result<(Recovered, Model), StorageError> {
+pub(crate) fn recover_model(disk: &MemoryDisk) -> Result<(RecoveryReport, Model), StorageError> {
     recover_with(disk, &RecoverOptions::default())
 }
 
@@ -387,7 +387,7 @@ pub(crate) fn recover_model(disk: &MemoryDisk) -> Result<(Recovered, Model), Sto
 pub(crate) fn recover_with(
     disk: &MemoryDisk,
     options: &RecoverOptions,
-) -> Result<(Recovered, Model), StorageError> {
+) -> Result<(RecoveryReport, Model), StorageError> {
     let mut model = Model::default();
     let recovered = recover(
         disk,

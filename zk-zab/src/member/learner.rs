@@ -10,35 +10,38 @@ use bytes::Bytes;
 use zk_proto::quorum::{ForwardedRequest, LearnerInfo, QuorumMessage, ServerId};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
-use super::{Ask, Core, Link, MAX_EPOCH, OURS, Output, Over, Role, is_ours};
+use super::{
+    ClientOp, Core, EXTENSION_MARKER, EndReason, MAX_EPOCH, Output, QuorumConnId, Role,
+    has_extension_marker,
+};
 use crate::disk::{Ticket, Write};
-use crate::election::{RECONFIGURABLE, has_version};
+use crate::election::{RECONFIG_UNSUPPORTED, has_config_version};
 use crate::history::Txn;
 
 /// How often to dial a leader that does not listen yet, and after which pauses.
-const ATTEMPTS: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_CONNECT_ATTEMPTS: u32 = 5;
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Learner {
     leader: ServerId,
-    link: Link,
+    conn_id: QuorumConnId,
     stage: Stage,
     /// That the leader has proposed.
     epoch: u32,
     /// All up to here is committed.
-    committed: Zxid,
+    last_committed: Zxid,
     /// What to say once something is written.
-    answers: VecDeque<(Ticket, QuorumMessage)>,
+    pending_acks: VecDeque<(Ticket, QuorumMessage)>,
     /// By which names own clients wait for their syncs.
-    syncs: VecDeque<u64>,
-    attempts: u32,
+    pending_syncs: VecDeque<u64>,
+    connect_attempts: u32,
     /// The leader knows what our members have agreed on beyond the protocol of Apache ZooKeeper.
-    pub(super) leader_is_ours: bool,
+    pub(super) leader_has_extensions: bool,
     /// It was told that this member has nothing, so that it sends an image.
-    has_nothing: bool,
+    reported_empty_log: bool,
     /// What an image has that was read on this connection.
-    image: Zxid,
+    snapshot_zxid: Zxid,
     /// When the leader is left, if nothing is heard.
     deadline: Duration,
 }
@@ -46,38 +49,38 @@ pub(super) struct Learner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// Dials at this time.
-    Pausing(Duration),
-    Dialling,
+    Backoff(Duration),
+    Connecting,
     /// Has said who it is.
-    Greeted,
+    AwaitLeaderInfo,
     /// Has accepted the epoch.
-    Accepted,
+    AwaitSyncMode,
     /// Waits for an image that ends with this transaction.
-    Loading(Zxid),
+    AwaitSnapshot(Zxid),
     /// Takes the history.
-    Catching,
+    AwaitNewLeader,
     /// Has the history, and waits for a quorum to have it.
-    Ready,
+    AwaitUpToDate,
     Following,
 }
 
 impl Learner {
     pub(super) fn new(core: &mut Core, now: Duration, leader: ServerId) -> Self {
-        let link = core.next_link();
-        core.outputs.push_back(Output::Dial(link, leader));
+        let conn_id = core.next_conn_id();
+        core.outputs.push_back(Output::Connect(conn_id, leader));
         Self {
             leader,
-            link,
-            stage: Stage::Dialling,
+            conn_id,
+            stage: Stage::Connecting,
             epoch: 0,
-            committed: Zxid(0),
-            answers: VecDeque::new(),
-            syncs: VecDeque::new(),
-            attempts: 1,
-            leader_is_ours: false,
-            has_nothing: false,
-            image: Zxid(0),
-            deadline: now.saturating_add(core.ticks(core.limits.init)),
+            last_committed: Zxid(0),
+            pending_acks: VecDeque::new(),
+            pending_syncs: VecDeque::new(),
+            connect_attempts: 1,
+            leader_has_extensions: false,
+            reported_empty_log: false,
+            snapshot_zxid: Zxid(0),
+            deadline: now.saturating_add(core.ticks(core.timeouts.init_limit)),
         }
     }
 
@@ -88,100 +91,106 @@ impl Learner {
         }
     }
 
-    pub(super) fn is_dialling(&self, link: Link) -> bool {
-        self.is_linked(link) && self.stage == Stage::Dialling
+    pub(super) fn is_connecting(&self, conn_id: QuorumConnId) -> bool {
+        self.is_connected(conn_id) && self.stage == Stage::Connecting
     }
 
-    pub(super) fn is_linked(&self, link: Link) -> bool {
-        self.link == link && !matches!(self.stage, Stage::Pausing(_))
+    pub(super) fn is_connected(&self, conn_id: QuorumConnId) -> bool {
+        self.conn_id == conn_id && !matches!(self.stage, Stage::Backoff(_))
     }
 
-    pub(super) fn wakes(&self) -> Duration {
+    pub(super) fn next_deadline(&self) -> Duration {
         match self.stage {
-            Stage::Pausing(until) => until.min(self.deadline),
+            Stage::Backoff(until) => until.min(self.deadline),
             _ => self.deadline,
         }
     }
 
     pub(super) fn close(self, core: &mut Core) {
-        if !matches!(self.stage, Stage::Pausing(_)) {
-            core.close(self.link);
+        if !matches!(self.stage, Stage::Backoff(_)) {
+            core.close(self.conn_id);
         }
     }
 
-    pub(super) fn linked(&mut self, core: &mut Core) {
-        self.stage = Stage::Greeted;
-        let accepted = Zxid::new(core.disk.written().accepted_epoch, 0);
+    pub(super) fn on_connect(&mut self, core: &mut Core) {
+        self.stage = Stage::AwaitLeaderInfo;
+        let accepted = Zxid::new(core.disk.durable().accepted_epoch, 0);
         let info = LearnerInfo {
-            id: core.me,
+            id: core.my_id,
             protocol: LearnerInfo::PROTOCOL,
             config_version: Some(0),
             // P9
-            more: OURS,
+            extension: EXTENSION_MARKER,
         };
-        let greeting = if core.ensemble.is_voter(core.me) {
+        let message = if core.quorum.is_voter(core.my_id) {
             QuorumMessage::FollowerInfo(accepted, info)
         } else {
             QuorumMessage::ObserverInfo(accepted, info)
         };
-        core.send(self.link, greeting);
+        core.send(self.conn_id, message);
     }
 
-    pub(super) fn unlinked(&mut self, now: Duration, link: Link) -> Result<(), Over> {
-        if !self.is_linked(link) {
+    pub(super) fn on_disconnect(
+        &mut self,
+        now: Duration,
+        conn_id: QuorumConnId,
+    ) -> Result<(), EndReason> {
+        if !self.is_connected(conn_id) {
             return Ok(());
         }
         // P10: a leader that does not know yet that it leads says nothing.
-        if self.stage > Stage::Greeted || self.attempts == ATTEMPTS {
+        if self.stage > Stage::AwaitLeaderInfo || self.connect_attempts == MAX_CONNECT_ATTEMPTS {
             return Err("the connection to the leader is lost");
         }
-        self.stage = Stage::Pausing(now.saturating_add(PAUSE));
+        self.stage = Stage::Backoff(now.saturating_add(CONNECT_RETRY_DELAY));
         Ok(())
     }
 
-    pub(super) fn tick(&mut self, core: &mut Core, now: Duration) -> Result<(), Over> {
+    pub(super) fn tick(&mut self, core: &mut Core, now: Duration) -> Result<(), EndReason> {
         if now >= self.deadline {
             // B7
             return Err("the leader says nothing");
         }
-        if matches!(self.stage, Stage::Pausing(until) if now >= until) {
-            self.attempts += 1;
-            self.stage = Stage::Dialling;
-            self.link = core.next_link();
-            core.outputs.push_back(Output::Dial(self.link, self.leader));
+        if matches!(self.stage, Stage::Backoff(until) if now >= until) {
+            self.connect_attempts += 1;
+            self.stage = Stage::Connecting;
+            self.conn_id = core.next_conn_id();
+            core.outputs
+                .push_back(Output::Connect(self.conn_id, self.leader));
         }
         Ok(())
     }
 
     /// Says what was waiting for the disk.
-    pub(super) fn go_on(&mut self, core: &mut Core) {
-        while let Some((ticket, _)) = self.answers.front()
-            && core.disk.is_done(*ticket)
+    pub(super) fn flush_acks(&mut self, core: &mut Core) {
+        while let Some((ticket, _)) = self.pending_acks.front()
+            && core.disk.is_durable(*ticket)
         {
-            let (_, answer) = self.answers.pop_front().expect("there is one");
-            let next = self.answers.front();
-            let next = next.filter(|(ticket, _)| core.disk.is_done(*ticket));
+            let (_, ack) = self.pending_acks.pop_front().expect("there is one");
+            let next = self.pending_acks.front();
+            let next = next.filter(|(ticket, _)| core.disk.is_durable(*ticket));
             // B9
-            if !(self.leader_is_ours
-                && acknowledges(&answer)
-                && next.is_some_and(|(_, next)| acknowledges(next)))
+            if !(self.leader_has_extensions
+                && is_proposal_ack(&ack)
+                && next.is_some_and(|(_, next)| is_proposal_ack(next)))
             {
-                core.send(self.link, answer);
+                core.send(self.conn_id, ack);
             }
         }
     }
 
     /// Says this when all is written that was asked for so far.
-    fn answer(&mut self, core: &Core, answer: QuorumMessage) {
-        self.answers.push_back((core.disk.issued(), answer));
+    fn queue_ack(&mut self, core: &Core, queue_ack: QuorumMessage) {
+        self.pending_acks
+            .push_back((core.disk.last_issued(), queue_ack));
     }
 
     /// Q1
-    pub(super) fn ask(&mut self, core: &mut Core, ask: Ask) {
-        let message = match ask {
-            Ask::Request(request) => QuorumMessage::Request(request),
-            Ask::Sync(token) => {
-                self.syncs.push_back(token);
+    pub(super) fn submit(&mut self, core: &mut Core, submit: ClientOp) {
+        let message = match submit {
+            ClientOp::Request(request) => QuorumMessage::Request(request),
+            ClientOp::Sync(token) => {
+                self.pending_syncs.push_back(token);
                 // The leader looks at nothing but what kind of request it is.
                 QuorumMessage::Request(ForwardedRequest {
                     session: SessionId(0),
@@ -191,69 +200,75 @@ impl Learner {
                     authinfo: Some(Arc::default()),
                 })
             }
-            Ask::Revalidate(session) => QuorumMessage::Revalidate(session),
+            ClientOp::Revalidate(session) => QuorumMessage::Revalidate(session),
         };
-        core.send(self.link, message);
+        core.send(self.conn_id, message);
     }
 
-    pub(super) fn receive(
+    pub(super) fn on_message(
         &mut self,
         core: &mut Core,
         now: Duration,
         message: QuorumMessage,
-    ) -> Result<(), Over> {
+    ) -> Result<(), EndReason> {
         match self.stage {
             Stage::Following => {
-                self.deadline = now.saturating_add(core.silence(self.leader_is_ours))
+                self.deadline = now.saturating_add(core.peer_timeout(self.leader_has_extensions))
             }
-            Stage::Ready => {
-                let silence = core.ticks(core.limits.sync);
-                self.deadline = self.deadline.max(now.saturating_add(silence));
+            Stage::AwaitUpToDate => {
+                let timeout = core.ticks(core.timeouts.sync_limit);
+                self.deadline = self.deadline.max(now.saturating_add(timeout));
             }
             _ => {}
         }
         match (message, self.stage) {
-            (QuorumMessage::LeaderInfo(epoch, _, more), Stage::Greeted) => {
-                self.leader_is_ours = is_ours(&more);
-                self.accept(core, epoch.epoch())
+            (QuorumMessage::LeaderInfo(epoch, _, extension), Stage::AwaitLeaderInfo) => {
+                self.leader_has_extensions = has_extension_marker(&extension);
+                self.on_leader_info(core, epoch.epoch())
             }
             (
-                how @ (QuorumMessage::Diff(_) | QuorumMessage::Trunc(_) | QuorumMessage::Snap(_)),
-                Stage::Accepted,
-            ) => self.begin(core, how),
+                message @ (QuorumMessage::Diff(_)
+                | QuorumMessage::Trunc(_)
+                | QuorumMessage::Snap(_)),
+                Stage::AwaitSyncMode,
+            ) => self.start_sync(core, message),
             // E16: until there was a leader, nobody's list had a version.
-            (QuorumMessage::NewLeader(_, members), Stage::Catching) if has_version(&members) => {
-                Err(RECONFIGURABLE)
+            (QuorumMessage::NewLeader(_, config), Stage::AwaitNewLeader)
+                if has_config_version(&config) =>
+            {
+                Err(RECONFIG_UNSUPPORTED)
             }
-            (QuorumMessage::NewLeader(epoch, _), Stage::Catching) => self.new_leader(core, epoch),
+            (QuorumMessage::NewLeader(epoch, _), Stage::AwaitNewLeader) => {
+                self.on_new_leader(core, epoch)
+            }
             // H9: a leader of Apache ZooKeeper may begin with what its image has.
             (
                 QuorumMessage::Proposal(zxid, _)
                 | QuorumMessage::Commit(zxid)
                 | QuorumMessage::Inform(zxid, _),
-                Stage::Catching,
-            ) if zxid <= self.image => Ok(()),
-            (QuorumMessage::Proposal(zxid, bytes), stage) if stage >= Stage::Catching => {
+                Stage::AwaitNewLeader,
+            ) if zxid <= self.snapshot_zxid => Ok(()),
+            (QuorumMessage::Proposal(zxid, bytes), stage) if stage >= Stage::AwaitNewLeader => {
                 self.append(core, Txn { zxid, bytes })?;
-                if stage >= Stage::Ready {
+                if stage >= Stage::AwaitUpToDate {
                     // B5
-                    self.answer(core, QuorumMessage::Ack(zxid));
+                    self.queue_ack(core, QuorumMessage::Ack(zxid));
                 }
                 Ok(())
             }
-            (QuorumMessage::Commit(zxid), stage) if stage >= Stage::Catching => {
+            (QuorumMessage::Commit(zxid), stage) if stage >= Stage::AwaitNewLeader => {
                 self.commit(core, zxid)
             }
-            (QuorumMessage::Inform(zxid, bytes), stage) if stage >= Stage::Catching => {
+            (QuorumMessage::Inform(zxid, bytes), stage) if stage >= Stage::AwaitNewLeader => {
                 self.append(core, Txn { zxid, bytes })?;
                 self.commit(core, zxid)
             }
-            (QuorumMessage::UpToDate, Stage::Ready) => {
-                self.answer(core, QuorumMessage::Ack(Zxid::new(self.epoch, 0)));
+            (QuorumMessage::UpToDate, Stage::AwaitUpToDate) => {
+                self.queue_ack(core, QuorumMessage::Ack(Zxid::new(self.epoch, 0)));
                 self.stage = Stage::Following;
-                self.deadline = now.saturating_add(core.silence(self.leader_is_ours));
+                self.deadline = now.saturating_add(core.peer_timeout(self.leader_has_extensions));
                 // H13
-                core.deliver(self.committed);
+                core.deliver(self.last_committed);
                 core.outputs.push_back(Output::Role(self.role()));
                 Ok(())
             }
@@ -261,20 +276,21 @@ impl Learner {
                 // B6
                 if stage == Stage::Following {
                     // Q5
-                    let touched = core.take_touched();
-                    core.send(self.link, QuorumMessage::Pong(zxid, touched));
+                    let touched = core.take_touched_sessions();
+                    core.send(self.conn_id, QuorumMessage::Pong(zxid, touched));
                 }
                 Ok(())
             }
             (QuorumMessage::Sync, Stage::Following) => {
                 // Q2
-                let token = self.syncs.pop_front();
+                let token = self.pending_syncs.pop_front();
                 let token = token.ok_or("the leader answers a sync that nobody has asked for")?;
                 core.outputs.push_back(Output::Synced(token));
                 Ok(())
             }
-            (QuorumMessage::Revalidated(session, lives), Stage::Following) => {
-                core.outputs.push_back(Output::Revalidated(session, lives));
+            (QuorumMessage::Revalidated(session, is_valid), Stage::Following) => {
+                core.outputs
+                    .push_back(Output::Revalidated(session, is_valid));
                 Ok(())
             }
             (QuorumMessage::Other(_), _) => Ok(()),
@@ -283,158 +299,160 @@ impl Learner {
     }
 
     /// P7
-    fn accept(&mut self, core: &mut Core, epoch: u32) -> Result<(), Over> {
-        let written = core.disk.written();
-        if epoch < written.accepted_epoch || epoch > MAX_EPOCH {
+    fn on_leader_info(&mut self, core: &mut Core, epoch: u32) -> Result<(), EndReason> {
+        let durable = core.disk.durable();
+        if epoch < durable.accepted_epoch || epoch > MAX_EPOCH {
             return Err("the leader proposes an epoch that is over, or that cannot be");
         }
-        let (mut last, mut current) = (written.last, None);
-        if epoch > written.accepted_epoch {
+        let (mut last_zxid, mut current_epoch) = (durable.last_zxid, None);
+        if epoch > durable.accepted_epoch {
             core.write(Write::AcceptedEpoch(epoch));
-            current = Some(written.current_epoch.cast_signed());
-        } else if core.is_unfit && core.imaged != epoch {
+            current_epoch = Some(durable.current_epoch.cast_signed());
+        } else if core.needs_snapshot && core.last_snap_epoch != epoch {
             // H10: that does not count, so it may be less than the truth.
-            last = Zxid(0);
-            self.has_nothing = true;
+            last_zxid = Zxid(0);
+            self.reported_empty_log = true;
         }
         self.epoch = epoch;
-        self.stage = Stage::Accepted;
+        self.stage = Stage::AwaitSyncMode;
         // P8
-        self.answer(core, QuorumMessage::AckEpoch(last, current));
+        self.queue_ack(core, QuorumMessage::AckEpoch(last_zxid, current_epoch));
         Ok(())
     }
 
     /// H9
-    fn begin(&mut self, core: &mut Core, how: QuorumMessage) -> Result<(), Over> {
-        if core.is_blank {
+    fn start_sync(&mut self, core: &mut Core, message: QuorumMessage) -> Result<(), EndReason> {
+        if core.may_have_lost_log {
             // W6
-            core.write(Write::Blank(true));
+            core.write(Write::MayHaveLostLog(true));
         }
-        match how {
-            QuorumMessage::Snap(last) => self.stage = Stage::Loading(last),
+        match message {
+            QuorumMessage::Snap(last_zxid) => self.stage = Stage::AwaitSnapshot(last_zxid),
             // All comes from the beginning on.
-            _ if self.has_nothing => return self.truncate(core, Zxid(0)),
-            _ if core.is_unfit && core.imaged != self.epoch => {
-                return Err(self.needs_image(core, "this history does not help"));
+            _ if self.reported_empty_log => return self.truncate(core, Zxid(0)),
+            _ if core.needs_snapshot && core.last_snap_epoch != self.epoch => {
+                return Err(self.schedule_snap_sync(core, "this history does not help"));
             }
-            QuorumMessage::Trunc(last) => return self.truncate(core, last),
-            _ => self.go_on_behind(core.history.last()),
+            QuorumMessage::Trunc(last_zxid) => return self.truncate(core, last_zxid),
+            _ => self.continue_sync_after(core.history.last_zxid()),
         }
         Ok(())
     }
 
     /// The history goes on behind this one, and up to it all is committed once a quorum has it.
-    fn go_on_behind(&mut self, last: Zxid) {
-        self.stage = Stage::Catching;
-        self.committed = last;
+    fn continue_sync_after(&mut self, last_zxid: Zxid) {
+        self.stage = Stage::AwaitNewLeader;
+        self.last_committed = last_zxid;
     }
 
-    fn truncate(&mut self, core: &mut Core, last: Zxid) -> Result<(), Over> {
-        let is_there = last >= core.whole && last <= core.history.last();
-        if !is_there && last != Zxid(0) {
+    fn truncate(&mut self, core: &mut Core, last_zxid: Zxid) -> Result<(), EndReason> {
+        let is_in_log = last_zxid >= core.log_start && last_zxid <= core.history.last_zxid();
+        if !is_in_log && last_zxid != Zxid(0) {
             // H10
-            return Err(self.needs_image(core, "the disk cannot go back to this transaction"));
+            return Err(
+                self.schedule_snap_sync(core, "the disk cannot go back to this transaction")
+            );
         }
-        core.history.cut(last);
-        core.whole = core.whole.min(last);
-        core.is_unfit &= last != Zxid(0);
-        core.write(Write::Truncate(last));
-        if core.applied > last {
+        core.history.truncate(last_zxid);
+        core.log_start = core.log_start.min(last_zxid);
+        core.needs_snapshot &= last_zxid != Zxid(0);
+        core.write(Write::Truncate(last_zxid));
+        if core.last_applied > last_zxid {
             core.outputs.push_back(Output::Rebuild);
-            core.applied = last;
+            core.last_applied = last_zxid;
         }
-        self.go_on_behind(last);
+        self.continue_sync_after(last_zxid);
         Ok(())
     }
 
     /// P10
-    pub(super) fn image_goes_on(&mut self, core: &Core, now: Duration) {
-        if matches!(self.stage, Stage::Loading(_)) {
-            self.deadline = now.saturating_add(core.ticks(core.limits.init));
+    pub(super) fn on_snapshot_progress(&mut self, core: &Core, now: Duration) {
+        if matches!(self.stage, Stage::AwaitSnapshot(_)) {
+            self.deadline = now.saturating_add(core.ticks(core.timeouts.init_limit));
         }
     }
 
-    pub(super) fn expects_image(&self, link: Link) -> bool {
-        self.is_linked(link) && matches!(self.stage, Stage::Loading(_))
+    pub(super) fn expects_snapshot(&self, conn_id: QuorumConnId) -> bool {
+        self.is_connected(conn_id) && matches!(self.stage, Stage::AwaitSnapshot(_))
     }
 
-    pub(super) fn image_read(&mut self, core: &mut Core) -> Result<(), Over> {
-        let Stage::Loading(last) = self.stage else {
+    pub(super) fn on_snapshot_received(&mut self, core: &mut Core) -> Result<(), EndReason> {
+        let Stage::AwaitSnapshot(last_zxid) = self.stage else {
             return Err("an image came that has no place here");
         };
-        if last.epoch() > core.disk.planned().accepted_epoch {
+        if last_zxid.epoch() > core.disk.planned().accepted_epoch {
             return Err("an image is of an epoch that was not accepted");
         }
-        core.write(Write::Install(last));
-        core.outputs.push_back(Output::UseImage);
-        core.history.begin(last);
-        core.applied = last;
-        core.whole = last;
-        core.is_unfit = false;
-        core.imaged = self.epoch;
-        self.image = last;
-        self.go_on_behind(last);
+        core.write(Write::InstallSnapshot(last_zxid));
+        core.outputs.push_back(Output::InstallSnapshot);
+        core.history.reset(last_zxid);
+        core.last_applied = last_zxid;
+        core.log_start = last_zxid;
+        core.needs_snapshot = false;
+        core.last_snap_epoch = self.epoch;
+        self.snapshot_zxid = last_zxid;
+        self.continue_sync_after(last_zxid);
         Ok(())
     }
 
-    fn append(&self, core: &mut Core, txn: Txn) -> Result<(), Over> {
+    fn append(&self, core: &mut Core, txn: Txn) -> Result<(), EndReason> {
         let appended = core.append(txn);
-        appended.map_err(|why| self.needs_image(core, why))
+        appended.map_err(|reason| self.schedule_snap_sync(core, reason))
     }
 
     /// H10: gives up, and goes back to this leader for an image. One for each epoch is enough: if it did not help, the next one would not.
-    fn needs_image(&self, core: &mut Core, why: Over) -> Over {
-        if core.imaged != self.epoch {
-            core.is_unfit = true;
-            core.back = Some(self.leader);
+    fn schedule_snap_sync(&self, core: &mut Core, reason: EndReason) -> EndReason {
+        if core.last_snap_epoch != self.epoch {
+            core.needs_snapshot = true;
+            core.resync_leader = Some(self.leader);
         }
-        why
+        reason
     }
 
-    pub(super) fn differs(&self, core: &mut Core) -> Result<(), Over> {
+    pub(super) fn on_digest_mismatch(&self, core: &mut Core) -> Result<(), EndReason> {
         // H11
-        if self.stage != Stage::Following || core.imaged == self.epoch {
+        if self.stage != Stage::Following || core.last_snap_epoch == self.epoch {
             return Ok(());
         }
-        Err(self.needs_image(core, "the tree differs from the leader's"))
+        Err(self.schedule_snap_sync(core, "the tree differs from the leader's"))
     }
 
     /// H12
-    fn new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), Over> {
+    fn on_new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), EndReason> {
         if epoch != Zxid::new(self.epoch, 0) {
             return Err("the leader begins another epoch than it has proposed");
         }
         if core.disk.planned().current_epoch < self.epoch {
             core.write(Write::CurrentEpoch(self.epoch));
         }
-        core.end_blank();
-        self.answer(core, QuorumMessage::Ack(epoch));
-        self.stage = Stage::Ready;
+        core.mark_log_complete();
+        self.queue_ack(core, QuorumMessage::Ack(epoch));
+        self.stage = Stage::AwaitUpToDate;
         // Proposals that came before, and are not committed.
-        let open: Vec<_> = core
+        let uncommitted: Vec<_> = core
             .history
-            .after(self.committed)
+            .after(self.last_committed)
             .map(|txn| txn.zxid)
             .collect();
-        for zxid in open {
-            self.answer(core, QuorumMessage::Ack(zxid));
+        for zxid in uncommitted {
+            self.queue_ack(core, QuorumMessage::Ack(zxid));
         }
         Ok(())
     }
 
     /// B5
-    fn commit(&mut self, core: &mut Core, zxid: Zxid) -> Result<(), Over> {
-        let mut open = core.history.after(self.committed);
-        let is_open = match self.leader_is_ours {
+    fn commit(&mut self, core: &mut Core, zxid: Zxid) -> Result<(), EndReason> {
+        let mut uncommitted = core.history.after(self.last_committed);
+        let is_expected = match self.leader_has_extensions {
             // B9
-            true => zxid > self.committed && core.history.has(zxid),
-            false => open.next().is_some_and(|next| next.zxid == zxid),
+            true => zxid > self.last_committed && core.history.contains(zxid),
+            false => uncommitted.next().is_some_and(|next| next.zxid == zxid),
         };
-        if !is_open {
-            let why = "the leader commits something else than the oldest proposal";
-            return Err(self.needs_image(core, why));
+        if !is_expected {
+            let reason = "the leader commits something else than the oldest proposal";
+            return Err(self.schedule_snap_sync(core, reason));
         }
-        self.committed = zxid;
+        self.last_committed = zxid;
         if self.stage == Stage::Following {
             core.deliver(zxid);
         }
@@ -443,6 +461,6 @@ impl Learner {
 }
 
 /// Whether this is about a transaction, and not about the beginning of an epoch.
-fn acknowledges(message: &QuorumMessage) -> bool {
+fn is_proposal_ack(message: &QuorumMessage) -> bool {
     matches!(message, QuorumMessage::Ack(zxid) if zxid.counter() > 0)
 }

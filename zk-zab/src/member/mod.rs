@@ -5,26 +5,26 @@
 //!
 //! # For whoever connects it
 //!
-//! Tell the member what happens, with the time. After each call take [outputs](Member::next_output) until there are none, and do them in their
-//! order. Call [`tick`](Member::tick) when it [wants to be woken](Member::wakes).
+//! Tell the member what happens, with the time. After each call take [outputs](Member::poll_output) until there are none, and do them in their
+//! order. Call [`tick`](Member::tick) when it [wants to be woken](Member::next_deadline).
 //!
 //! | what happens | call | what comes of it |
 //! |---|---|---|
-//! | the election port | [`connected`](Member::connected), [`receive_vote`](Member::receive_vote) | [`Vote`](Output::Vote) |
-//! | the quorum port | [`next_link`](Member::next_link), [`linked`](Member::linked), [`receive`](Member::receive), [`image_goes_on`](Member::image_goes_on), [`image_sent`](Member::image_sent), [`image_read`](Member::image_read), [`unlinked`](Member::unlinked) | [`Dial`](Output::Dial), [`Send`](Output::Send), [`SendImage`](Output::SendImage), [`Close`](Output::Close) |
-//! | the disk | [`written`](Member::written), [`log_read`](Member::log_read), [`log_lacks`](Member::log_lacks) | [`Write`](Output::Write), [`ReadLog`](Output::ReadLog) |
-//! | the replica | [`differs`](Member::differs) | [`Deliver`](Output::Deliver), [`Rebuild`](Output::Rebuild), [`UseImage`](Output::UseImage) |
+//! | the election port | [`on_peer_connectivity`](Member::on_peer_connectivity), [`on_notification`](Member::on_notification) | [`SendNotification`](Output::SendNotification) |
+//! | the quorum port | [`next_conn_id`](Member::next_conn_id), [`on_connect`](Member::on_connect), [`on_message`](Member::on_message), [`on_snapshot_progress`](Member::on_snapshot_progress), [`on_snapshot_sent`](Member::on_snapshot_sent), [`on_snapshot_received`](Member::on_snapshot_received), [`on_disconnect`](Member::on_disconnect) | [`Connect`](Output::Connect), [`Send`](Output::Send), [`SendSnapshot`](Output::SendSnapshot), [`Close`](Output::Close) |
+//! | the disk | [`on_persisted`](Member::on_persisted), [`on_log_read`](Member::on_log_read), [`on_log_unavailable`](Member::on_log_unavailable) | [`Write`](Output::Write), [`ReadLog`](Output::ReadLog) |
+//! | the replica | [`on_digest_mismatch`](Member::on_digest_mismatch) | [`Deliver`](Output::Deliver), [`Rebuild`](Output::Rebuild), [`InstallSnapshot`](Output::InstallSnapshot) |
 //! | a client writes, or begins or ends a session | [`forward`](Member::forward) | [`Deliver`](Output::Deliver) of its transaction |
 //! | a client syncs | [`sync`](Member::sync) | [`Synced`](Output::Synced) |
 //! | a client comes with the session that it had at another member | [`revalidate`](Member::revalidate) | [`Revalidated`](Output::Revalidated) |
 //! | a client is heard from | [`touch`](Member::touch) | |
-//! | on a leader, the preparation | [`propose`](Member::propose), [`answer_revalidation`](Member::answer_revalidation) | [`Asked`](Output::Asked), [`Revalidate`](Output::Revalidate), [`Touched`](Output::Touched) |
+//! | on a leader, the preparation | [`propose`](Member::propose), [`reply_to_revalidation`](Member::reply_to_revalidation) | [`Prepare`](Output::Prepare), [`Revalidate`](Output::Revalidate), [`Touched`](Output::Touched) |
 //!
 //! A leader asks its own clients' requests of itself: for them it is a member like the others.
 //!
 //! **Requests.** `Asked` gives a leader's preparation every request in the order in which its connection has it. The answer to each is exactly one
 //! transaction, with the session and the number of the request in its header, also if it is refused or makes no sense. It may be proposed at once
-//! or later, but in the order of the requests; what came on a connection that is [gone](Member::is_linked) by then is void. Transactions of the leader itself (a session is over) may come between them. If there is
+//! or later, but in the order of the requests; what came on a connection that is [gone](Member::is_connected) by then is void. Transactions of the leader itself (a session is over) may come between them. If there is
 //! [no number](Member::next_zxid) for one, the role ends soon, and the request with it.
 //!
 //! **Order.** `Deliver` has the order of the history. On a learner, `Synced` has its place in it: behind all that the member has forwarded before,
@@ -39,7 +39,7 @@
 //! before `Role` is of the old role, and whoever has answers for that one may still give them: they are ignored.
 //!
 //! **Clients that stay over a change of leaders.** When the next role begins, each write that was forwarded before has come with `Deliver`, or is
-//! [undecided](Member::undecided) and will, or was lost and can be forwarded again (Q7). Only if [`UseImage`](Output::UseImage) or
+//! [undecided](Member::uncommitted) and will, or was lost and can be forwarded again (Q7). Only if [`InstallSnapshot`](Output::InstallSnapshot) or
 //! [`Rebuild`](Output::Rebuild) came between, nobody knows. Before a member forwards something for a
 //! session that it has kept, it has to `revalidate` it: to a new leader, or on a new connection, the session belongs to nobody.
 //!
@@ -51,10 +51,10 @@
 //!   which the replica is built, when a member starts or by [`Output::Rebuild`]: it may be forgotten again.
 
 mod core;
-mod early;
 mod leader;
 mod learner;
 mod output;
+mod pending_learners;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -65,22 +65,22 @@ use zk_proto::quorum::{
 };
 use zk_proto::{OpCode, SessionId, Zxid};
 
-use crate::disk::{Disk, Ticket, Written};
-use crate::election::{Action, Candidate, Election, RECONFIGURABLE};
-use crate::ensemble::Ensemble;
+use crate::disk::{DiskState, DiskTracker, Ticket};
+use crate::election::{Action, Candidate, Election, RECONFIG_UNSUPPORTED};
 use crate::history::{History, Txn};
+use crate::quorum_config::QuorumConfig;
 use core::Core;
-use early::Early;
 use leader::Leader;
 use learner::Learner;
-pub use output::{Counters, Followers, Found, Link, Output, Role};
+pub use output::{Counters, LearnerStats, Output, QuorumConnId, RecoveredState, Role};
+use pending_learners::PendingLearners;
 
 /// What our members say behind the greetings of Apache ZooKeeper, whose members ignore it.
-const OURS: Bytes = Bytes::from_static(b"zk-zab 1");
+const EXTENSION_MARKER: Bytes = Bytes::from_static(b"zk-zab 1");
 
 /// Later ones may say another number, and more behind it.
-fn is_ours(more: &[u8]) -> bool {
-    more.starts_with(b"zk-zab ")
+fn has_extension_marker(extension: &[u8]) -> bool {
+    extension.starts_with(b"zk-zab ")
 }
 
 /// The last epoch: zxids beyond it would be negative.
@@ -88,13 +88,13 @@ const MAX_EPOCH: u32 = i32::MAX.cast_unsigned();
 
 /// How long things may take, as in `zoo.cfg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct Timeouts {
     /// `tickTime`.
-    pub tick: Duration,
+    pub tick_time: Duration,
     /// `initLimit`: how many ticks a leader and its learners have to agree on a history.
-    pub init: u32,
+    pub init_limit: u32,
     /// `syncLimit`: after how many ticks of silence one is given up.
-    pub sync: u32,
+    pub sync_limit: u32,
 }
 
 /// One member's part in the ensemble.
@@ -102,14 +102,14 @@ pub struct Limits {
 pub struct Member {
     core: Core,
     election: Election,
-    part: Part,
-    early: Early,
+    phase: Phase,
+    pending_learners: PendingLearners,
 }
 
 #[derive(Debug)]
-enum Part {
+enum Phase {
     /// The last part is over, and the disk is not done with it.
-    Ending,
+    Draining,
     Looking,
     Leading(Leader),
     Learning(Learner),
@@ -117,87 +117,87 @@ enum Part {
 
 /// What clients want of the leader, at whichever member they are.
 #[derive(Debug)]
-enum Ask {
+enum ClientOp {
     Request(ForwardedRequest),
     Sync(u64),
     Revalidate(TouchedSession),
 }
 
-/// Why a part is over: see [`Output::Over`].
-type Over = &'static str;
+/// Why a part is over: see [`Output::RoleEnded`].
+type EndReason = &'static str;
 
 impl Member {
     /// Starts, and looks for a leader. `config` is the text of the ensemble's members.
     #[must_use]
     pub fn start(
         now: Duration,
-        me: ServerId,
-        ensemble: Ensemble,
+        my_id: ServerId,
+        quorum: QuorumConfig,
         config: Bytes,
-        limits: Limits,
-        found: Found,
+        timeouts: Timeouts,
+        recovered: RecoveredState,
     ) -> Self {
-        let history = History::new(found.floor, found.txns);
-        let written = Written {
-            accepted_epoch: found.accepted_epoch,
-            current_epoch: found.current_epoch,
-            last: history.last(),
+        let history = History::new(recovered.base_zxid, recovered.txns);
+        let durable = DiskState {
+            accepted_epoch: recovered.accepted_epoch,
+            current_epoch: recovered.current_epoch,
+            last_zxid: history.last_zxid(),
         };
         let mut member = Self {
-            election: Election::new(me, ensemble.clone(), config.clone()),
+            election: Election::new(my_id, quorum.clone(), config.clone()),
             core: Core {
-                me,
-                ensemble,
-                limits,
+                my_id,
+                quorum,
+                timeouts,
                 config,
-                disk: Disk::new(written),
-                whole: found.whole,
-                applied: history.last(),
+                disk: DiskTracker::new(durable),
+                log_start: recovered.log_start,
+                last_applied: history.last_zxid(),
                 history,
-                is_blank: found.is_blank,
-                last_counter: u32::MAX - 1,
-                is_unfit: found.differs,
-                doubted: None,
-                imaged: 0,
-                back: None,
-                links: 0,
+                may_have_lost_log: recovered.may_have_lost_log,
+                max_zxid_counter: u32::MAX - 1,
+                needs_snapshot: recovered.has_digest_mismatch,
+                last_digest_step_down: None,
+                last_snap_epoch: 0,
+                resync_leader: None,
+                last_conn_id: 0,
                 counters: Counters::default(),
-                touched: BTreeMap::new(),
+                touched_sessions: BTreeMap::new(),
                 outputs: VecDeque::new(),
             },
-            part: Part::Ending,
-            early: Early::default(),
+            phase: Phase::Draining,
+            pending_learners: PendingLearners::default(),
         };
-        member.go_on(now);
+        member.advance(now);
         member
     }
 
     /// Ends epochs that this member leads behind this counter, and not at the end of all numbers: so a test sees what happens there.
-    pub fn end_epochs_at(&mut self, last_counter: u32) {
-        self.core.last_counter = last_counter;
+    pub fn set_max_zxid_counter(&mut self, max_zxid_counter: u32) {
+        self.core.max_zxid_counter = max_zxid_counter;
     }
 
     /// What is to be done next; `None` if nothing is.
-    pub fn next_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<Output> {
         self.core.outputs.pop_front()
     }
 
     /// What this member does.
     #[must_use]
     pub fn role(&self) -> Role {
-        match &self.part {
-            Part::Leading(leader) => leader.role(),
-            Part::Learning(learner) => learner.role(),
+        match &self.phase {
+            Phase::Leading(leader) => leader.role(),
+            Phase::Learning(learner) => learner.role(),
             _ => Role::Looking,
         }
     }
 
     /// Who follows this member; `None` if it does not lead.
     #[must_use]
-    pub fn followers(&self) -> Option<Followers> {
-        match &self.part {
-            Part::Leading(leader) if self.role() != Role::Looking => {
-                Some(leader.followers(&self.core))
+    pub fn learner_stats(&self) -> Option<LearnerStats> {
+        match &self.phase {
+            Phase::Leading(leader) if self.role() != Role::Looking => {
+                Some(leader.learner_stats(&self.core))
             }
             _ => None,
         }
@@ -223,117 +223,117 @@ impl Member {
     /// Whether it has a vote. Others only observe.
     #[must_use]
     pub fn is_voter(&self) -> bool {
-        self.core.is_voter(Some(self.core.me))
+        self.core.is_voter(Some(self.core.my_id))
     }
 
     /// There is a connection to the election port of this member, or from it; or there is none any more.
-    pub fn connected(&mut self, now: Duration, peer: ServerId, is_up: bool) {
-        self.election.connected(now, peer, is_up);
-        self.go_on(now);
+    pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
+        self.election.on_peer_connectivity(now, peer, is_up);
+        self.advance(now);
     }
 
     /// This member says so on the election port.
-    pub fn receive_vote(&mut self, now: Duration, from: ServerId, said: &Notification) {
-        self.election.receive(now, from, said);
-        self.go_on(now);
+    pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
+        self.election.on_notification(now, from, notification);
+        self.advance(now);
     }
 
-    /// There is a connection on the quorum port: one that was [dialled](Output::Dial), or one of a learner, with a number above all before.
-    pub fn linked(&mut self, now: Duration, link: Link) {
-        match &mut self.part {
-            Part::Learning(learner) if learner.is_dialling(link) => {
-                learner.linked(&mut self.core);
+    /// There is a connection on the quorum port: one that was [dialled](Output::Connect), or one of a learner, with a number above all before.
+    pub fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
+        match &mut self.phase {
+            Phase::Learning(learner) if learner.is_connecting(conn_id) => {
+                learner.on_connect(&mut self.core);
             }
-            Part::Leading(leader) => leader.linked(now, link),
+            Phase::Leading(leader) => leader.on_connect(now, conn_id),
             // P10
-            Part::Ending | Part::Looking if self.early.linked(now, link) => {}
-            _ => self.core.close(link),
+            Phase::Draining | Phase::Looking if self.pending_learners.on_connect(now, conn_id) => {}
+            _ => self.core.close(conn_id),
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// A number for a connection that somebody has made to the quorum port.
-    pub fn next_link(&mut self) -> Link {
-        self.core.next_link()
+    pub fn next_conn_id(&mut self) -> QuorumConnId {
+        self.core.next_conn_id()
     }
 
     /// There is no such connection any more, or it could not be made.
-    pub fn unlinked(&mut self, now: Duration, link: Link) {
-        let over = match &mut self.part {
-            Part::Leading(leader) => leader.unlinked(&mut self.core, link),
-            Part::Learning(learner) => learner.unlinked(now, link),
+    pub fn on_disconnect(&mut self, now: Duration, conn_id: QuorumConnId) {
+        let result = match &mut self.phase {
+            Phase::Leading(leader) => leader.on_disconnect(&mut self.core, conn_id),
+            Phase::Learning(learner) => learner.on_disconnect(now, conn_id),
             _ => {
-                self.early.unlinked(link);
+                self.pending_learners.on_disconnect(conn_id);
                 Ok(())
             }
         };
-        self.go_on_or_end(now, over);
+        self.advance_or_end_role(now, result);
     }
 
     /// This came on the quorum port.
-    pub fn receive(&mut self, now: Duration, link: Link, message: QuorumMessage) {
-        let over = match &mut self.part {
-            Part::Leading(leader) => leader.receive(&mut self.core, now, link, message),
-            Part::Learning(learner) if learner.is_linked(link) => {
-                learner.receive(&mut self.core, now, message)
+    pub fn on_message(&mut self, now: Duration, conn_id: QuorumConnId, message: QuorumMessage) {
+        let result = match &mut self.phase {
+            Phase::Leading(leader) => leader.on_message(&mut self.core, now, conn_id, message),
+            Phase::Learning(learner) if learner.is_connected(conn_id) => {
+                learner.on_message(&mut self.core, now, message)
             }
-            Part::Ending | Part::Looking => {
-                if !self.early.receive(link, message) {
-                    self.core.close(link);
+            Phase::Draining | Phase::Looking => {
+                if !self.pending_learners.on_message(conn_id, message) {
+                    self.core.close(conn_id);
                 }
                 Ok(())
             }
             _ => Ok(()),
         };
-        self.go_on_or_end(now, over);
+        self.advance_or_end_role(now, result);
     }
 
     /// A piece of an image was taken by the connection, or has come on it. Large ones take long: both sides have as much time again.
-    pub fn image_goes_on(&mut self, now: Duration, link: Link) {
-        match &mut self.part {
-            Part::Leading(leader) => leader.image_goes_on(&self.core, now, link),
-            Part::Learning(learner) if learner.is_linked(link) => {
-                learner.image_goes_on(&self.core, now);
+    pub fn on_snapshot_progress(&mut self, now: Duration, conn_id: QuorumConnId) {
+        match &mut self.phase {
+            Phase::Leading(leader) => leader.on_snapshot_progress(&self.core, now, conn_id),
+            Phase::Learning(learner) if learner.is_connected(conn_id) => {
+                learner.on_snapshot_progress(&self.core, now);
             }
             _ => {}
         }
     }
 
-    /// All of the image is sent that [`SendImage`](Output::SendImage) has asked for.
-    pub fn image_sent(&mut self, now: Duration, link: Link) {
-        if let Part::Leading(leader) = &mut self.part {
-            leader.image_goes_on(&self.core, now, link);
-            leader.image_sent(&mut self.core, link);
+    /// All of the image is sent that [`SendSnapshot`](Output::SendSnapshot) has asked for.
+    pub fn on_snapshot_sent(&mut self, now: Duration, conn_id: QuorumConnId) {
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.on_snapshot_progress(&self.core, now, conn_id);
+            leader.on_snapshot_sent(&mut self.core, conn_id);
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// Whether this member waits for the image behind a [`Snap`](QuorumMessage::Snap) on this connection. If not, what has come of it is of no use
     /// any more, whoever has ended the connection.
     #[must_use]
-    pub fn expects_image(&self, link: Link) -> bool {
-        matches!(&self.part, Part::Learning(learner) if learner.expects_image(link))
+    pub fn expects_snapshot(&self, conn_id: QuorumConnId) -> bool {
+        matches!(&self.phase, Phase::Learning(learner) if learner.expects_snapshot(conn_id))
     }
 
     /// The image behind a [`Snap`](QuorumMessage::Snap) has been read, and is whole. False if it came too late or had no place, so that no
-    /// [`UseImage`](Output::UseImage) follows.
-    pub fn image_read(&mut self, now: Duration, link: Link) -> bool {
-        let over = match &mut self.part {
-            Part::Learning(learner) if learner.is_linked(link) => {
-                learner.image_goes_on(&self.core, now);
-                learner.image_read(&mut self.core)
+    /// [`InstallSnapshot`](Output::InstallSnapshot) follows.
+    pub fn on_snapshot_received(&mut self, now: Duration, conn_id: QuorumConnId) -> bool {
+        let result = match &mut self.phase {
+            Phase::Learning(learner) if learner.is_connected(conn_id) => {
+                learner.on_snapshot_progress(&self.core, now);
+                learner.on_snapshot_received(&mut self.core)
             }
             _ => return false,
         };
-        let is_used = over.is_ok();
-        self.go_on_or_end(now, over);
-        is_used
+        let is_installed = result.is_ok();
+        self.advance_or_end_role(now, result);
+        is_installed
     }
 
     /// This write and all before it are durable.
-    pub fn written(&mut self, now: Duration, ticket: Ticket) {
-        self.core.disk.done(ticket);
-        self.go_on(now);
+    pub fn on_persisted(&mut self, now: Duration, ticket: Ticket) {
+        self.core.disk.on_persisted(ticket);
+        self.advance(now);
     }
 
     /// Passes on what a client of this member wants: a write, or the beginning or end of a session. Its transaction comes with
@@ -341,30 +341,35 @@ impl Member {
     /// anew with each connection. False if there is no leader now: nothing was sent.
     pub fn forward(&mut self, request: ForwardedRequest) -> bool {
         assert_ne!(request.op, OpCode::SYNC, "`sync` asks for that");
-        self.ask(Ask::Request(request))
+        self.submit(ClientOp::Request(request))
     }
 
     /// Asks for [`Synced`](Output::Synced) with this token, once the replica has all that any client had an answer to. False if there is no
     /// leader now.
     pub fn sync(&mut self, now: Duration, token: u64) -> bool {
-        let is_asked = self.ask(Ask::Sync(token));
-        self.go_on(now);
-        is_asked
+        let is_submitted = self.submit(ClientOp::Sync(token));
+        self.advance(now);
+        is_submitted
     }
 
     /// Asks whether this session lives, which a client wants to go on with at this member, with this timeout in milliseconds.
     /// [`Revalidated`](Output::Revalidated) is the answer. False if there is no leader now.
     pub fn revalidate(&mut self, session: SessionId, timeout: i32) -> bool {
-        self.ask(Ask::Revalidate(TouchedSession {
+        self.submit(ClientOp::Revalidate(TouchedSession {
             id: session,
             timeout,
         }))
     }
 
     /// The answer to [`Revalidate`](Output::Revalidate). If the session lives, it belongs to this connection from now on.
-    pub fn answer_revalidation(&mut self, from: Link, session: SessionId, lives: bool) {
-        if let Part::Leading(leader) = &self.part {
-            leader.revalidated(&mut self.core, from, session, lives);
+    pub fn reply_to_revalidation(
+        &mut self,
+        from: QuorumConnId,
+        session: SessionId,
+        is_valid: bool,
+    ) {
+        if let Phase::Leading(leader) = &self.phase {
+            leader.reply_to_revalidation(&mut self.core, from, session, is_valid);
         }
     }
 
@@ -372,35 +377,39 @@ impl Member {
     /// soon.
     pub fn touch(&mut self, session: SessionId, timeout: i32) {
         if self.role() != Role::Looking {
-            self.core.touched.insert(session, timeout);
+            self.core.touched_sessions.insert(session, timeout);
         }
     }
 
-    /// Whether a connection of a learner is still there, for [`Asked`](Output::Asked) that is done later than it came out. What came on one that
+    /// Whether a connection of a learner is still there, for [`Prepare`](Output::Prepare) that is done later than it came out. What came on one that
     /// is gone must not become a transaction: the learner asks again on the next one.
     #[must_use]
-    pub fn is_linked(&self, link: Link) -> bool {
-        match &self.part {
-            Part::Leading(leader) => link == Link::OWN || leader.is_linked(link),
+    pub fn is_connected(&self, conn_id: QuorumConnId) -> bool {
+        match &self.phase {
+            Phase::Leading(leader) => {
+                conn_id == QuorumConnId::LOCAL || leader.is_connected(conn_id)
+            }
             _ => false,
         }
     }
 
-    /// Returns whether this member leads, and the member at `link` runs this crate.
+    /// Returns whether this member leads, and the member at `conn_id` runs this crate.
     #[must_use]
-    pub fn is_ours(&self, link: Link) -> bool {
-        match &self.part {
-            Part::Leading(leader) => link == Link::OWN || leader.learner_is_ours(link),
+    pub fn learner_has_extensions(&self, conn_id: QuorumConnId) -> bool {
+        match &self.phase {
+            Phase::Leading(leader) => {
+                conn_id == QuorumConnId::LOCAL || leader.learner_has_extensions(conn_id)
+            }
             _ => false,
         }
     }
 
     /// Returns whether this member has a role in `epoch`, and its leader runs this crate.
     #[must_use]
-    pub fn leader_is_ours(&self, epoch: u32) -> bool {
-        match (&self.part, self.role()) {
-            (Part::Learning(learner), Role::Following(current, _)) => {
-                current == epoch && learner.leader_is_ours
+    pub fn leader_has_extensions(&self, epoch: u32) -> bool {
+        match (&self.phase, self.role()) {
+            (Phase::Learning(learner), Role::Following(current, _)) => {
+                current == epoch && learner.leader_has_extensions
             }
             (_, role) => role == Role::Leading(epoch),
         }
@@ -409,15 +418,15 @@ impl Member {
     /// Transactions that are in the log, or on their way there, and that the ensemble has not agreed on. When a member begins to serve, a request
     /// that it has passed on before may be among them. Then it must not ask for it again. An observer knows this of leaders of this crate alone:
     /// others do not wait until what it has asked for before is committed.
-    pub fn undecided(&self) -> impl Iterator<Item = &Txn> {
-        self.core.history.after(self.core.applied)
+    pub fn uncommitted(&self) -> impl Iterator<Item = &Txn> {
+        self.core.history.after(self.core.last_applied)
     }
 
     /// The number of the next transaction; `None` if this member does not lead, or the epoch has no more numbers, which ends it soon.
     #[must_use]
     pub fn next_zxid(&self) -> Option<Zxid> {
-        match &self.part {
-            Part::Leading(leader) => leader.next_zxid(&self.core),
+        match &self.phase {
+            Phase::Leading(leader) => leader.next_zxid(&self.core),
             _ => None,
         }
     }
@@ -427,162 +436,180 @@ impl Member {
         if self.next_zxid() != Some(txn.zxid) {
             return false;
         }
-        if let Part::Leading(leader) = &mut self.part {
+        if let Phase::Leading(leader) = &mut self.phase {
             leader.propose(&mut self.core, txn);
         }
         // There is nothing to go on with before the disk or a learner has answered.
         true
     }
 
-    /// The answer to [`ReadLog`](Output::ReadLog): transactions of the log, without a gap, that go on beyond the one that was asked for. `floor` is
+    /// The answer to [`ReadLog`](Output::ReadLog): transactions of the log, without a gap, that go on beyond the one that was asked for. `base_zxid` is
     /// the one before them, and not behind that one.
-    pub fn log_read(&mut self, now: Duration, link: Link, floor: Zxid, txns: Vec<Txn>) {
-        if let Part::Leading(leader) = &mut self.part {
-            leader.log_read(&mut self.core, link, Some((floor, txns)));
+    pub fn on_log_read(
+        &mut self,
+        now: Duration,
+        conn_id: QuorumConnId,
+        base_zxid: Zxid,
+        txns: Vec<Txn>,
+    ) {
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.on_log_read(&mut self.core, conn_id, Some((base_zxid, txns)));
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// The answer to [`ReadLog`](Output::ReadLog) if that part of the log is not there, or not whole, or if an image is shorter.
-    pub fn log_lacks(&mut self, now: Duration, link: Link) {
-        if let Part::Leading(leader) = &mut self.part {
-            leader.log_read(&mut self.core, link, None);
+    pub fn on_log_unavailable(&mut self, now: Duration, conn_id: QuorumConnId) {
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.on_log_read(&mut self.core, conn_id, None);
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// The replica has another digest than the transaction that was [delivered](Output::Deliver) last. A learner gives up, and goes back to its leader
     /// for an image; a leader gives up, and looks for the next one. False if it does not: it has an image of this epoch already, so that another one
     /// would not help, or it has just begun to lead after such a doubt.
-    pub fn differs(&mut self, now: Duration) -> bool {
+    pub fn on_digest_mismatch(&mut self, now: Duration) -> bool {
         // Whatever this member does next, it does not go on with this replica if that can be helped.
-        self.core.is_unfit = true;
-        let over = match &self.part {
-            Part::Learning(learner) => learner.differs(&mut self.core),
-            Part::Leading(_) => self.core.doubt(now),
+        self.core.needs_snapshot = true;
+        let result = match &self.phase {
+            Phase::Learning(learner) => learner.on_digest_mismatch(&mut self.core),
+            Phase::Leading(_) => self.core.on_leader_digest_mismatch(now),
             _ => Ok(()),
         };
-        let gives_up = over.is_err();
-        self.go_on_or_end(now, over);
-        gives_up
+        let ends_role = result.is_err();
+        self.advance_or_end_role(now, result);
+        ends_role
     }
 
-    /// The time has come to which [`wakes`](Self::wakes) has pointed.
+    /// The time has come to which [`next_deadline`](Self::next_deadline) has pointed.
     pub fn tick(&mut self, now: Duration) {
         self.election.tick(now);
-        let over = match &mut self.part {
-            Part::Leading(leader) => leader.tick(&mut self.core, now),
-            Part::Learning(learner) => learner.tick(&mut self.core, now),
+        let result = match &mut self.phase {
+            Phase::Leading(leader) => leader.tick(&mut self.core, now),
+            Phase::Learning(learner) => learner.tick(&mut self.core, now),
             _ => Ok(()),
         };
-        self.go_on_or_end(now, over);
-        for link in self.early.tick(now) {
-            self.core.close(link);
+        self.advance_or_end_role(now, result);
+        for conn_id in self.pending_learners.take_expired(now) {
+            self.core.close(conn_id);
         }
     }
 
     /// When to call [`tick`](Self::tick), if nothing happens before.
     #[must_use]
-    pub fn wakes(&self) -> Option<Duration> {
-        let part = match &self.part {
-            Part::Ending => None,
-            Part::Looking => self.election.wakes(),
-            Part::Leading(leader) => Some(leader.wakes()),
-            Part::Learning(learner) => Some(learner.wakes()),
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let deadline = match &self.phase {
+            Phase::Draining => None,
+            Phase::Looking => self.election.next_deadline(),
+            Phase::Leading(leader) => Some(leader.next_deadline()),
+            Phase::Learning(learner) => Some(learner.next_deadline()),
         };
-        part.into_iter().chain(self.early.wakes()).min()
+        deadline
+            .into_iter()
+            .chain(self.pending_learners.next_deadline())
+            .min()
     }
 
-    fn ask(&mut self, ask: Ask) -> bool {
-        let serves = self.role() != Role::Looking;
-        match &mut self.part {
-            Part::Leading(leader) if serves => leader.ask(&mut self.core, Link::OWN, ask),
-            Part::Learning(learner) if serves => learner.ask(&mut self.core, ask),
+    fn submit(&mut self, submit: ClientOp) -> bool {
+        let is_serving = self.role() != Role::Looking;
+        match &mut self.phase {
+            Phase::Leading(leader) if is_serving => {
+                leader.submit(&mut self.core, QuorumConnId::LOCAL, submit)
+            }
+            Phase::Learning(learner) if is_serving => learner.submit(&mut self.core, submit),
             _ => {}
         }
-        serves
+        is_serving
     }
 
-    fn go_on_or_end(&mut self, now: Duration, over: Result<(), Over>) {
-        if let Err(why) = over {
-            self.core.outputs.push_back(Output::Over(why));
-            self.end();
+    fn advance_or_end_role(&mut self, now: Duration, result: Result<(), EndReason>) {
+        if let Err(reason) = result {
+            self.core.outputs.push_back(Output::RoleEnded(reason));
+            self.end_role();
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// Ends the part. What it was doing on disk goes on. Q6: with it goes all that was asked.
-    fn end(&mut self) {
-        let served = self.role() != Role::Looking;
-        match std::mem::replace(&mut self.part, Part::Ending) {
-            Part::Leading(leader) => leader.close(&mut self.core),
-            Part::Learning(learner) => learner.close(&mut self.core),
+    fn end_role(&mut self) {
+        let was_serving = self.role() != Role::Looking;
+        match std::mem::replace(&mut self.phase, Phase::Draining) {
+            Phase::Leading(leader) => leader.close(&mut self.core),
+            Phase::Learning(learner) => learner.close(&mut self.core),
             _ => {}
         }
-        self.core.touched.clear();
-        if served {
+        self.core.touched_sessions.clear();
+        if was_serving {
             self.core.outputs.push_back(Output::Role(Role::Looking));
         }
     }
 
     /// Does what has become possible.
-    fn go_on(&mut self, now: Duration) {
-        let is_over = matches!(self.part, Part::Ending) && self.core.disk.is_idle();
-        if is_over && let Some(leader) = self.core.back.take() {
+    fn advance(&mut self, now: Duration) {
+        let is_drained = matches!(self.phase, Phase::Draining) && self.core.disk.is_idle();
+        if is_drained && let Some(leader) = self.core.resync_leader.take() {
             // H10
-            self.part = Part::Learning(Learner::new(&mut self.core, now, leader));
-        } else if is_over {
+            self.phase = Phase::Learning(Learner::new(&mut self.core, now, leader));
+        } else if is_drained {
             // W5
-            let written = self.core.disk.written();
-            self.part = Part::Looking;
+            let durable = self.core.disk.durable();
+            self.phase = Phase::Looking;
             self.core.counters.elections += 1;
-            self.election.look(
+            self.election.look_for_leader(
                 now,
                 Candidate {
-                    epoch: written.current_epoch.into(),
-                    last: written.last,
-                    is_blank: self.core.is_blank,
+                    epoch: durable.current_epoch.into(),
+                    last_zxid: durable.last_zxid,
+                    may_have_lost_log: self.core.may_have_lost_log,
                 },
             );
         }
-        while let Some(action) = self.election.next_action() {
+        while let Some(action) = self.election.poll_action() {
             match action {
-                Action::Send(to, said) => self.core.outputs.push_back(Output::Vote(to, said)),
-                Action::Elected(vote) => self.elected(now, vote),
-                Action::Reconfigurable(_) => {
-                    self.core.outputs.push_back(Output::Over(RECONFIGURABLE));
+                Action::Send(to, notification) => self
+                    .core
+                    .outputs
+                    .push_back(Output::SendNotification(to, notification)),
+                Action::Elected(vote) => self.on_elected(now, vote),
+                Action::PeerReconfigEnabled(_) => {
+                    self.core
+                        .outputs
+                        .push_back(Output::RoleEnded(RECONFIG_UNSUPPORTED));
                 }
             }
         }
-        match &mut self.part {
-            Part::Leading(leader) => leader.go_on(&mut self.core, now),
-            Part::Learning(learner) => learner.go_on(&mut self.core),
+        match &mut self.phase {
+            Phase::Leading(leader) => leader.advance(&mut self.core, now),
+            Phase::Learning(learner) => learner.flush_acks(&mut self.core),
             _ => {}
         }
         match self.role() {
             Role::Leading(epoch) | Role::Following(epoch, _) => {
-                self.election.established(epoch.into());
+                self.election.on_epoch_established(epoch.into());
             }
             Role::Looking => {}
         }
     }
 
-    fn elected(&mut self, now: Duration, vote: Vote) {
-        let early = self.early.take();
-        if vote.leader != self.core.me {
-            early.iter().for_each(|(link, _)| self.core.close(*link));
-            self.part = Part::Learning(Learner::new(&mut self.core, now, vote.leader));
+    fn on_elected(&mut self, now: Duration, vote: Vote) {
+        let pending_learners = self.pending_learners.take_all();
+        if vote.leader != self.core.my_id {
+            pending_learners
+                .iter()
+                .for_each(|(conn_id, _)| self.core.close(*conn_id));
+            self.phase = Phase::Learning(Learner::new(&mut self.core, now, vote.leader));
             return;
         }
-        if std::mem::take(&mut self.core.is_unfit) {
+        if std::mem::take(&mut self.core.needs_snapshot) {
             // H11: nobody can give it an image now. What is on disk is its best.
             self.core.rebuild();
         }
-        self.part = Part::Leading(Leader::new(&self.core, now));
-        for (link, said) in early {
-            self.linked(now, link);
-            if let Some(said) = said {
-                self.receive(now, link, said);
+        self.phase = Phase::Leading(Leader::new(&self.core, now));
+        for (conn_id, first_message) in pending_learners {
+            self.on_connect(now, conn_id);
+            if let Some(first_message) = first_message {
+                self.on_message(now, conn_id, first_message);
             }
         }
     }

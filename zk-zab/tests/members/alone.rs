@@ -5,14 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use zk_proto::quorum::{LearnerInfo, Notification, PeerState, QuorumMessage, ServerId, Vote};
 use zk_proto::{SessionId, Xid, Zxid};
-use zk_zab::{Ensemble, Found, Limits, Link, Member, Output, Ticket, Txn};
+use zk_zab::{Member, Output, QuorumConfig, QuorumConnId, RecoveredState, Ticket, Timeouts, Txn};
 
 use crate::{clients, words};
 
-pub(crate) const LIMITS: Limits = Limits {
-    tick: Duration::from_secs(2),
-    init: 10,
-    sync: 5,
+pub(crate) const LIMITS: Timeouts = Timeouts {
+    tick_time: Duration::from_secs(2),
+    init_limit: 10,
+    sync_limit: 5,
 };
 
 pub(crate) fn at(epoch: u32, counter: u32) -> Zxid {
@@ -29,15 +29,15 @@ pub(crate) fn proposal(epoch: u32, counter: u32) -> QuorumMessage {
 }
 
 /// The log has these transactions of epoch 1, and the member has taken part in it.
-pub(crate) fn found(counters: impl IntoIterator<Item = u32>) -> Found {
-    Found {
+pub(crate) fn found(counters: impl IntoIterator<Item = u32>) -> RecoveredState {
+    RecoveredState {
         accepted_epoch: 1,
         current_epoch: 1,
         txns: counters
             .into_iter()
             .map(|counter| txn(1, counter))
             .collect(),
-        ..Found::default()
+        ..RecoveredState::default()
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Alone {
     pub(crate) member: Member,
     pub(crate) now: Duration,
     /// The connection that the test speaks on, if it does not name another.
-    pub(crate) link: Link,
+    pub(crate) link: QuorumConnId,
     /// What the disk has not answered.
     writes: Vec<Ticket>,
     pub(crate) disk_is_slow: bool,
@@ -56,8 +56,8 @@ pub(crate) struct Alone {
 
 impl Alone {
     /// Member 2, which has no leader yet.
-    pub(crate) fn looking(found: Found) -> Self {
-        let ensemble = Ensemble::majority([1, 2, 3].map(ServerId));
+    pub(crate) fn looking(found: RecoveredState) -> Self {
+        let ensemble = QuorumConfig::majority([1, 2, 3].map(ServerId));
         let member = Member::start(
             Duration::ZERO,
             ServerId(2),
@@ -69,7 +69,7 @@ impl Alone {
         Self {
             member,
             now: Duration::ZERO,
-            link: Link::OWN,
+            link: QuorumConnId::LOCAL,
             writes: Vec::new(),
             disk_is_slow: false,
             images_are_slow: false,
@@ -93,18 +93,18 @@ impl Alone {
                 round: self.round,
                 config: None,
             };
-            self.member.receive_vote(self.now, ServerId(from), &said);
+            self.member.on_notification(self.now, ServerId(from), &said);
         }
         self.pass(200)
     }
 
-    pub(crate) fn follower(found: Found) -> Self {
+    pub(crate) fn follower(found: RecoveredState) -> Self {
         let mut alone = Self::looking(found);
         alone.elect(3);
         alone
     }
 
-    pub(crate) fn leader(found: Found) -> Self {
+    pub(crate) fn leader(found: RecoveredState) -> Self {
         let mut alone = Self::looking(found);
         alone.elect(2);
         alone
@@ -122,8 +122,8 @@ impl Alone {
         self.hear_from(self.link, message)
     }
 
-    pub(crate) fn hear_from(&mut self, link: Link, message: QuorumMessage) -> Vec<String> {
-        self.member.receive(self.now, link, message);
+    pub(crate) fn hear_from(&mut self, link: QuorumConnId, message: QuorumMessage) -> Vec<String> {
+        self.member.on_message(self.now, link, message);
         self.outcome()
     }
 
@@ -133,14 +133,14 @@ impl Alone {
         id: i64,
         accepted: u32,
         more: &'static [u8],
-    ) -> (Link, Vec<String>) {
-        let link = self.member.next_link();
-        self.member.linked(self.now, link);
+    ) -> (QuorumConnId, Vec<String>) {
+        let link = self.member.next_conn_id();
+        self.member.on_connect(self.now, link);
         let info = LearnerInfo {
             id: ServerId(id),
             protocol: LearnerInfo::PROTOCOL,
             config_version: Some(0),
-            more: Bytes::from_static(more),
+            extension: Bytes::from_static(more),
         };
         let said = QuorumMessage::FollowerInfo(at(accepted, 0), info);
         (link, self.hear_from(link, said))
@@ -149,20 +149,20 @@ impl Alone {
     /// What the member does now, without its reasons. The disk answers at once, if it is not slow.
     pub(crate) fn outcome(&mut self) -> Vec<String> {
         let mut said = Vec::new();
-        while let Some(output) = self.member.next_output() {
-            if !matches!(output, Output::Over(_)) {
+        while let Some(output) = self.member.poll_output() {
+            if !matches!(output, Output::RoleEnded(_)) {
                 said.extend(words::output(&output));
             }
             match output {
-                Output::Dial(link, _) => {
+                Output::Connect(link, _) => {
                     self.link = link;
-                    self.member.linked(self.now, link);
+                    self.member.on_connect(self.now, link);
                 }
-                Output::SendImage(link) if !self.images_are_slow => {
-                    self.member.image_sent(self.now, link);
+                Output::SendSnapshot(link) if !self.images_are_slow => {
+                    self.member.on_snapshot_sent(self.now, link);
                 }
                 Output::Write(ticket, _) if self.disk_is_slow => self.writes.push(ticket),
-                Output::Write(ticket, _) => self.member.written(self.now, ticket),
+                Output::Write(ticket, _) => self.member.on_persisted(self.now, ticket),
                 _ => {}
             }
         }
@@ -172,7 +172,7 @@ impl Alone {
     /// The disk has done all, with one force.
     pub(crate) fn written(&mut self) -> Vec<String> {
         if let Some(last) = std::mem::take(&mut self.writes).pop() {
-            self.member.written(self.now, last);
+            self.member.on_persisted(self.now, last);
         }
         self.outcome()
     }

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 use zk_proto::Zxid;
 use zk_proto::quorum::{PacketDecoder, QuorumMessage};
-use zk_zab::{Found, Role, Txn};
+use zk_zab::{RecoveredState, Role, Txn};
 
 use crate::alone::Alone;
 use crate::words;
@@ -46,7 +46,7 @@ fn conversations() -> BTreeMap<String, Vec<Said>> {
                 .decode(&mut BytesMut::from(&bytes[..]))
                 .unwrap()
                 .unwrap();
-            let message = QuorumMessage::read(&packet).unwrap();
+            let message = QuorumMessage::from_packet(&packet).unwrap();
             if direction == "leader->learner" {
                 Said::Leader(message)
             } else {
@@ -83,18 +83,18 @@ fn learner(said: &[Said]) -> (u32, u32, Zxid) {
 fn our_learner_follows_leaders_of_apache_zookeeper() {
     for (name, conversation) in conversations() {
         let (accepted_epoch, current_epoch, floor) = learner(&conversation);
-        let mut alone = Alone::follower(Found {
+        let mut alone = Alone::follower(RecoveredState {
             accepted_epoch,
             current_epoch,
-            floor,
-            ..Found::default()
+            base_zxid: floor,
+            ..RecoveredState::default()
         });
         let (mut said, mut last, mut proposed) = (Vec::new(), floor, VecDeque::new());
         for heard in &conversation {
             let now = match heard {
                 Said::Learner(_) => continue,
                 Said::Image => {
-                    alone.member.image_read(alone.now, alone.link);
+                    alone.member.on_snapshot_received(alone.now, alone.link);
                     alone.outcome()
                 }
                 // These begin another list of members.
@@ -178,15 +178,15 @@ fn our_leader_says_what_leaders_of_apache_zookeeper_say() {
             }),
             _ => None,
         });
-        let mut alone = Alone::leader(Found {
+        let mut alone = Alone::leader(RecoveredState {
             accepted_epoch,
             current_epoch,
-            floor,
+            base_zxid: floor,
             txns: txns.collect(),
-            ..Found::default()
+            ..RecoveredState::default()
         });
-        let link = alone.member.next_link();
-        alone.member.linked(alone.now, link);
+        let link = alone.member.next_conn_id();
+        alone.member.on_connect(alone.now, link);
         let mut said = Vec::new();
         for heard in conversation {
             if let Said::Learner(message) = heard {

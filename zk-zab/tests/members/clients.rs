@@ -9,7 +9,7 @@ use zk_proto::jute::Encode;
 use zk_proto::quorum::{ForwardedRequest, TouchedSession};
 use zk_proto::txn::TxnHeader;
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
-use zk_zab::{Link, Member, Role, Txn};
+use zk_zab::{Member, QuorumConnId, Role, Txn};
 
 use crate::world::World;
 
@@ -21,7 +21,7 @@ pub(crate) struct Clients {
     /// Sessions that want to go on here.
     moving: VecDeque<SessionId>,
     /// Requests for the preparation of a leader.
-    pub(crate) asked: VecDeque<(Link, ForwardedRequest)>,
+    pub(crate) asked: VecDeque<(QuorumConnId, ForwardedRequest)>,
     /// These tests have asked for everything, and wait for the answers.
     pub(crate) is_tried: bool,
     /// Writes of earlier roles that have not come yet, and those that never may.
@@ -86,7 +86,7 @@ impl World {
     /// A member begins to serve. Whatever it has forwarded before has come, or is under way, or never will.
     pub(crate) fn give_up_writes(&mut self, at: usize) {
         let server = &mut self.servers[at];
-        let undecided = server.member.as_ref().unwrap().undecided();
+        let undecided = server.member.as_ref().unwrap().uncommitted();
         let under_way: BTreeSet<_> = undecided.map(|txn| header(txn).0.cxid).collect();
         let clients = &mut server.clients;
         let earlier = std::mem::take(&mut clients.earlier).into_iter();
@@ -151,7 +151,7 @@ impl World {
         {
             // Whoever asked on a connection that is gone asks again.
             let member = self.servers[at].member.as_ref().unwrap();
-            if member.is_linked(from) {
+            if member.is_connected(from) {
                 self.propose(at, txn(zxid, request.session, request.cxid));
             }
         }
@@ -200,9 +200,9 @@ impl World {
         assert!(has >= needs, "{}: {has} of {needs} after a sync", at + 1);
     }
 
-    pub(crate) fn answer_question(&mut self, at: usize, from: Link, session: SessionId) {
+    pub(crate) fn answer_question(&mut self, at: usize, from: QuorumConnId, session: SessionId) {
         let member = self.servers[at].member.as_mut().unwrap();
-        member.answer_revalidation(from, session, lives(session));
+        member.reply_to_revalidation(from, session, lives(session));
     }
 
     pub(crate) fn answer_session(&mut self, at: usize, session: SessionId, is_alive: bool) {

@@ -22,7 +22,7 @@ impl World {
             5 if self.random.u8(..4) == 0 => {
                 // The replica is not what it should be.
                 self.tell(one, |member, now| {
-                    member.differs(now);
+                    member.on_digest_mismatch(now);
                 });
             }
             5 => self.servers[one].is_stopped = true,
@@ -68,11 +68,12 @@ impl World {
         for at in 0..self.servers.len() {
             self.servers[at].is_stopped = false;
             match &mut self.servers[at].member {
-                Some(member) => member.end_epochs_at(self.last_counter),
+                Some(member) => member.set_max_zxid_counter(self.last_counter),
                 None => self.start(at),
             }
         }
-        let until = self.now + self.limits.tick * 2 * (self.limits.init + self.limits.sync);
+        let until = self.now
+            + self.limits.tick_time * 2 * (self.limits.init_limit + self.limits.sync_limit);
         loop {
             self.calm();
             for at in 0..self.servers.len() {

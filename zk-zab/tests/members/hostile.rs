@@ -9,7 +9,7 @@ use zk_proto::quorum::{
     TouchedSession, Vote,
 };
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
-use zk_zab::{Ensemble, Found, Member, Output, Txn};
+use zk_zab::{Member, Output, QuorumConfig, RecoveredState, Txn};
 
 use crate::world::LIMITS;
 
@@ -33,7 +33,7 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
             id: ServerId(other),
             protocol: LearnerInfo::PROTOCOL,
             config_version: Some(0),
-            more: Bytes::new(),
+            extension: Bytes::new(),
         };
         match kind {
             0 | 1 => QuorumMessage::FollowerInfo(zxid, info),
@@ -88,16 +88,16 @@ proptest! {
         epoch in prop_oneof![Just(2), Just(0x7fff_ffff), Just(0x8000_0000), Just(u32::MAX)],
         messages in prop::collection::vec(message(), 0..4),
     ) {
-        let ensemble = Ensemble::majority([1, 2].map(ServerId));
+        let ensemble = QuorumConfig::majority([1, 2].map(ServerId));
         let txns = (in_memory..4).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
-        let found = Found { accepted_epoch: 1, current_epoch: 1, floor: Zxid::new(1, in_memory - 1), txns: txns.collect(), ..Found::default() };
+        let found = RecoveredState { accepted_epoch: 1, current_epoch: 1, base_zxid: Zxid::new(1, in_memory - 1), txns: txns.collect(), ..RecoveredState::default() };
         let mut now = Duration::ZERO;
         let mut member = Member::start(now, ServerId(1), ensemble, Bytes::new(), LIMITS, found);
         let states = [PeerState::Looking, PeerState::Following, PeerState::Leading, PeerState::Observing];
         for (leader, zxid, round, state) in votes {
             let vote = Vote { leader: ServerId(leader), zxid: Zxid(zxid), peer_epoch: leader };
             let said = Notification { state: states[state], vote, round, config: None };
-            member.receive_vote(now, ServerId(2), &said);
+            member.on_notification(now, ServerId(2), &said);
         }
         // The peer wants this member to lead, or to follow.
         let leader = if leads { 1 } else { 2 };
@@ -105,7 +105,7 @@ proptest! {
         let vote = Vote { leader: ServerId(leader), zxid, peer_epoch: 1 };
         for round in 1..4 {
             let said = Notification { state: PeerState::Looking, vote, round, config: None };
-            member.receive_vote(now, ServerId(2), &said);
+            member.on_notification(now, ServerId(2), &said);
         }
         now += Duration::from_millis(200);
         member.tick(now);
@@ -132,24 +132,24 @@ proptest! {
         for message in std::iter::once(None).chain(messages.map(Some)) {
             if let (Some(message), Some(link)) = (message, link) {
                 let has_image = matches!(message, QuorumMessage::Snap(_));
-                member.receive(now, link, message);
+                member.on_message(now, link, message);
                 if has_image {
-                    member.image_read(now, link);
+                    member.on_snapshot_received(now, link);
                 }
             }
-            while let Some(output) = member.next_output() {
+            while let Some(output) = member.poll_output() {
                 match output {
-                    Output::Write(ticket, _) => member.written(now, ticket),
-                    Output::Dial(dialled, _) => {
+                    Output::Write(ticket, _) => member.on_persisted(now, ticket),
+                    Output::Connect(dialled, _) => {
                         link = Some(dialled);
-                        member.linked(now, dialled);
+                        member.on_connect(now, dialled);
                     }
                     Output::ReadLog(link, after, _) => {
                         let txns = (after.counter()..7).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
-                        member.log_read(now, link, after, txns.collect());
+                        member.on_log_read(now, link, after, txns.collect());
                     }
                     Output::Revalidate(from, session) => {
-                        member.answer_revalidation(from, session.id, true);
+                        member.reply_to_revalidation(from, session.id, true);
                     }
                     _ => {}
                 }
@@ -165,12 +165,12 @@ proptest! {
                     body: Bytes::new(),
                     authinfo: None,
                 });
-                member.differs(now);
+                member.on_digest_mismatch(now);
             }
             if leads && link.is_none() {
-                let dialled = member.next_link();
+                let dialled = member.next_conn_id();
                 link = Some(dialled);
-                member.linked(now, dialled);
+                member.on_connect(now, dialled);
             }
             if let Some(zxid) = member.next_zxid() {
                 member.propose(Txn { zxid, bytes: Bytes::new() });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use zk_proto::quorum::{ForwardedRequest, LearnerInfo, QuorumMessage as Says, ServerId};
 use zk_proto::{OpCode, SessionId, Xid};
-use zk_zab::{Found, Link, Role};
+use zk_zab::{QuorumConnId, RecoveredState, Role};
 
 use crate::alone::{Alone, LIMITS, at, found, txn};
 
@@ -14,7 +14,7 @@ fn leader() -> Alone {
     leader_with(found(1..4))
 }
 
-fn leader_with(found: Found) -> Alone {
+fn leader_with(found: RecoveredState) -> Alone {
     let last = found.txns.last().expect("there is a history").zxid;
     let mut alone = Alone::leader(found);
     let (link, said) = alone.greet(1, 1, b"");
@@ -27,7 +27,12 @@ fn leader_with(found: Found) -> Alone {
 }
 
 /// A learner comes that has this.
-fn joins(alone: &mut Alone, id: i64, last: (u32, u32), epoch: Option<i32>) -> (Link, Vec<String>) {
+fn joins(
+    alone: &mut Alone,
+    id: i64,
+    last: (u32, u32),
+    epoch: Option<i32>,
+) -> (QuorumConnId, Vec<String>) {
     let (link, _) = alone.greet(id, 1, b"zk-zab 1");
     let said = Says::AckEpoch(at(last.0, last.1), epoch);
     (link, alone.hear_from(link, said))
@@ -75,7 +80,7 @@ fn p2_a_leader_without_hope_for_its_epoch_gives_up() {
         if other_answers {
             return alone.hear_from(other, again);
         }
-        alone.member.unlinked(alone.now, other);
+        alone.member.on_disconnect(alone.now, other);
         alone.outcome()
     };
     assert_eq!(hopeless(true), ["hangs up", "hangs up"]);
@@ -95,13 +100,13 @@ fn p3_nobody_follows_who_has_more() {
 #[test]
 fn p4_nobody_follows_who_knows_later_members() {
     let mut alone = Alone::leader(found(1..4));
-    let link = alone.member.next_link();
-    alone.member.linked(alone.now, link);
+    let link = alone.member.next_conn_id();
+    alone.member.on_connect(alone.now, link);
     let info = LearnerInfo {
         id: ServerId(1),
         protocol: LearnerInfo::PROTOCOL,
         config_version: Some(1),
-        more: Bytes::new(),
+        extension: Bytes::new(),
     };
     let said = alone.hear_from(link, Says::FollowerInfo(at(1, 0), info));
     assert_eq!(said, ["hangs up"]);
@@ -141,9 +146,9 @@ fn p9_our_members_know_each_other() {
 #[test]
 fn p10_a_leader_without_a_quorum_gives_up() {
     let mut alone = Alone::leader(found(1..4));
-    let limit = LIMITS.tick * LIMITS.init;
+    let limit = LIMITS.tick_time * LIMITS.init_limit;
     assert!(alone.pass(limit.as_millis() as u64 - 1).is_empty());
-    assert!(alone.member.wakes() > Some(alone.now));
+    assert!(alone.member.next_deadline() > Some(alone.now));
     alone.pass(1);
     assert_eq!(alone.member.next_zxid(), None);
     // It looks again, and does not propose an epoch.
@@ -223,10 +228,10 @@ fn h2_an_observer_waits_until_older_proposals_are_committed() {
 
 #[test]
 fn h6_what_is_only_on_disk_comes_in_pieces() {
-    let in_memory = || Found {
-        floor: at(1, 6),
+    let in_memory = || RecoveredState {
+        base_zxid: at(1, 6),
         txns: (7..9).map(|counter| txn(1, counter)).collect(),
-        whole: at(1, 2),
+        log_start: at(1, 2),
         ..found([])
     };
     let history =
@@ -236,7 +241,7 @@ fn h6_what_is_only_on_disk_comes_in_pieces() {
     assert_eq!(said, ["reads its log behind 1:3, or its tree"]);
     alone
         .member
-        .log_read(alone.now, link, at(1, 3), history(4..6));
+        .on_log_read(alone.now, link, at(1, 3), history(4..6));
     let said = alone.outcome();
     let piece = [
         "DIFF 1:8",
@@ -251,7 +256,7 @@ fn h6_what_is_only_on_disk_comes_in_pieces() {
     alone.hear(Says::Ack(at(2, 1)));
     alone
         .member
-        .log_read(alone.now, link, at(1, 5), history(6..9));
+        .on_log_read(alone.now, link, at(1, 5), history(6..9));
     let said = alone.outcome();
     let proposed = said
         .iter()
@@ -265,26 +270,26 @@ fn h6_what_is_only_on_disk_comes_in_pieces() {
         let (link, _) = joins(&mut alone, 3, (1, 3), Some(1));
         alone
             .member
-            .log_read(alone.now, link, floor, history(counters));
+            .on_log_read(alone.now, link, floor, history(counters));
         assert_eq!(alone.outcome(), ["SNAP 2:0", "image", "NEWLEADER 2:0"]);
     }
     let mut alone = leader_with(in_memory());
     let (link, _) = joins(&mut alone, 3, (1, 3), Some(1));
     alone
         .member
-        .log_read(alone.now, link, at(1, 3), history(4..5));
+        .on_log_read(alone.now, link, at(1, 3), history(4..5));
     alone.outcome();
-    alone.member.log_lacks(alone.now, link);
+    alone.member.on_log_unavailable(alone.now, link);
     assert_eq!(alone.outcome(), ["hangs up"]);
     assert_eq!(joins(&mut alone, 3, (1, 4), None).1[0], "SNAP 2:0");
     // A piece from which a part of the log was purged meanwhile.
     let mut alone = leader_with(in_memory());
     let (link, _) = joins(&mut alone, 3, (1, 3), Some(1));
     let begun = history(4..5);
-    alone.member.log_read(alone.now, link, at(1, 3), begun);
+    alone.member.on_log_read(alone.now, link, at(1, 3), begun);
     alone.outcome();
     let later = vec![txn(2, 1)];
-    alone.member.log_read(alone.now, link, at(0, 9), later);
+    alone.member.on_log_read(alone.now, link, at(0, 9), later);
     assert_eq!(alone.outcome(), ["hangs up"]);
     // The log is not whole from there on.
     let (_, said) = joins(&mut alone, 3, (1, 1), Some(1));
@@ -426,7 +431,7 @@ fn b6_b7_learners_are_asked_and_a_silent_quorum_ends_the_role() {
     assert!(alone.pass(299).is_empty());
     assert_eq!(alone.pass(1), ["PING 1:3"]);
     // It is none of ours: zoo.cfg decides.
-    let limit = LIMITS.tick * LIMITS.sync;
+    let limit = LIMITS.tick_time * LIMITS.sync_limit;
     assert_eq!(alone.pass(limit.as_millis() as u64 - 300), ["PING 1:3"]);
     assert_eq!(alone.pass(300), ["hangs up", "looks for a leader"]);
 
@@ -454,7 +459,7 @@ fn b8_a_learner_that_acknowledges_nothing_is_sent_away() {
             alone.hear_from(link, Says::Pong(at(2, 1), Vec::new()));
         }
     }
-    let limit = (LIMITS.tick * LIMITS.sync).as_millis();
+    let limit = (LIMITS.tick_time * LIMITS.sync_limit).as_millis();
     assert!((limit - 300..=limit + 300).contains(&passed), "{passed}");
     assert_eq!(alone.member.role(), Role::Leading(2));
 }
@@ -477,8 +482,8 @@ fn q6_what_came_on_a_lost_connection_holds_up_nobody() {
     assert_eq!(said, ["prepares CREATE with number 1"]);
     assert!(alone.member.sync(alone.now, 7));
     assert!(alone.outcome().is_empty(), "the request comes first");
-    alone.member.unlinked(alone.now, link);
-    assert!(!alone.member.is_linked(link));
+    alone.member.on_disconnect(alone.now, link);
+    assert!(!alone.member.is_connected(link));
     // One answer is for the ping before, the next one for the sync.
     let pong = || Says::Pong(at(1, 3), Vec::new());
     let said = [alone.outcome(), alone.hear(pong()), alone.hear(pong())].concat();
@@ -489,12 +494,12 @@ fn q6_what_came_on_a_lost_connection_holds_up_nobody() {
 #[test]
 fn h15_a_leader_that_doubts_its_tree_gives_up_and_not_again_at_once() {
     let mut alone = leader_with(found(1..4));
-    assert!(alone.member.differs(alone.now));
+    assert!(alone.member.on_digest_mismatch(alone.now));
     assert_eq!(alone.outcome().last().unwrap(), "looks for a leader");
     assert_eq!(alone.elect(2)[0], "builds its tree from disk");
-    assert!(!alone.member.differs(alone.now));
+    assert!(!alone.member.on_digest_mismatch(alone.now));
     alone.now += Duration::from_secs(60);
-    assert!(alone.member.differs(alone.now));
+    assert!(alone.member.on_digest_mismatch(alone.now));
 }
 
 /// An image of a large tree takes long, and clients go on writing.
@@ -508,11 +513,11 @@ fn h7_what_is_agreed_on_while_an_image_is_sent_comes_behind_it() {
     alone.hear(Says::Ack(at(2, 1)));
     // P10: as long as it goes on, it may take longer than all the rest.
     for _ in 0..20 {
-        alone.now += LIMITS.tick * (LIMITS.init - 1);
-        alone.member.image_goes_on(alone.now, link);
+        alone.now += LIMITS.tick_time * (LIMITS.init_limit - 1);
+        alone.member.on_snapshot_progress(alone.now, link);
     }
     assert!(propose(&mut alone, 2).iter().all(|said| said != "hangs up"));
-    alone.member.image_sent(alone.now, link);
+    alone.member.on_snapshot_sent(alone.now, link);
     let rest = [
         "PROPOSAL 2:1",
         "COMMIT 2:1",
@@ -527,7 +532,7 @@ fn h7_what_is_agreed_on_while_an_image_is_sent_comes_behind_it() {
         propose(&mut alone, counter);
         alone.hear(Says::Ack(at(2, counter)));
     }
-    alone.member.image_sent(alone.now, link);
+    alone.member.on_snapshot_sent(alone.now, link);
     assert_eq!(alone.outcome(), ["reads its log behind 2:1"]);
 }
 
@@ -542,15 +547,15 @@ fn h16_an_image_has_all_that_its_learner_may_have_acknowledged() {
         // It says that it has nothing: others need not wait for it.
         (Some(0), &["SNAP 2:0", "image"]),
     ] {
-        let mut alone = leader_with(Found {
-            floor: at(1, 2),
-            whole: at(1, 2),
+        let mut alone = leader_with(RecoveredState {
+            base_zxid: at(1, 2),
+            log_start: at(1, 2),
             ..found(3..4)
         });
         alone.images_are_slow = true;
         propose(&mut alone, 1);
-        alone.member.unlinked(alone.now, alone.link);
-        alone.pass(LIMITS.tick.as_millis() as u64);
+        alone.member.on_disconnect(alone.now, alone.link);
+        alone.pass(LIMITS.tick_time.as_millis() as u64);
         assert_eq!(alone.member.role(), Role::Looking);
         alone.elect(2);
         let (first, _) = alone.greet(1, 2, b"zk-zab 1");

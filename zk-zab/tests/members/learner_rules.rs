@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_proto::quorum::{LearnerInfo, QuorumMessage as Says};
-use zk_zab::{Found, Role};
+use zk_zab::{RecoveredState, Role};
 
 use crate::alone::{Alone, LIMITS, at, found, proposal};
 
@@ -26,7 +26,7 @@ fn follower(leader: Bytes) -> Alone {
 
 #[test]
 fn p7_p8_an_epoch_is_accepted_once_and_on_disk() {
-    let accepted = |accepted_epoch| Found {
+    let accepted = |accepted_epoch| RecoveredState {
         accepted_epoch,
         ..found(1..4)
     };
@@ -44,14 +44,14 @@ fn p7_p8_an_epoch_is_accepted_once_and_on_disk() {
 fn p10_a_leader_that_does_not_answer_yet_is_tried_again() {
     let mut alone = Alone::follower(found(1..4));
     for _ in 1..5 {
-        alone.member.unlinked(alone.now, alone.link);
+        alone.member.on_disconnect(alone.now, alone.link);
         assert!(alone.outcome().is_empty());
         assert_eq!(
             alone.pass(100),
             ["dials 3", "FOLLOWERINFO 1:0 I am 2 zk-zab 1"]
         );
     }
-    alone.member.unlinked(alone.now, alone.link);
+    alone.member.on_disconnect(alone.now, alone.link);
     assert_eq!(alone.outcome(), ["hangs up"]);
 }
 
@@ -70,7 +70,7 @@ fn h9_a_history_has_a_beginning() {
     let mut alone = Alone::follower(found(1..4));
     alone.hear(proposes(2));
     assert!(alone.hear(Says::Snap(at(1, 9))).is_empty());
-    alone.member.image_read(alone.now, alone.link);
+    alone.member.on_snapshot_received(alone.now, alone.link);
     assert_eq!(
         alone.outcome(),
         ["writes the image of 1:9", "uses the image"]
@@ -84,11 +84,11 @@ fn h9_a_history_has_a_beginning() {
 fn an_image_is_awaited_until_it_is_read_or_the_connection_ends() {
     let mut alone = Alone::follower(found(1..4));
     alone.hear(proposes(2));
-    assert!(!alone.member.expects_image(alone.link));
+    assert!(!alone.member.expects_snapshot(alone.link));
     alone.hear(Says::Snap(at(1, 9)));
-    assert!(alone.member.expects_image(alone.link));
-    assert!(alone.member.image_read(alone.now, alone.link));
-    assert!(!alone.member.expects_image(alone.link));
+    assert!(alone.member.expects_snapshot(alone.link));
+    assert!(alone.member.on_snapshot_received(alone.now, alone.link));
+    assert!(!alone.member.expects_snapshot(alone.link));
 
     let mut alone = Alone::follower(found(1..4));
     alone.hear(proposes(2));
@@ -96,8 +96,8 @@ fn an_image_is_awaited_until_it_is_read_or_the_connection_ends() {
     let link = alone.link;
     // This member itself ends it, so nobody tells it that the connection is gone.
     assert_eq!(alone.hear(proposal(1, 10))[0], "hangs up");
-    assert!(!alone.member.expects_image(link));
-    assert!(!alone.member.image_read(alone.now, link));
+    assert!(!alone.member.expects_snapshot(link));
+    assert!(!alone.member.on_snapshot_received(alone.now, link));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn h10_what_cannot_go_on_asks_for_an_image_once() {
         // It is back at the same leader, without an election.
         assert_eq!(alone.hear(proposes(2)), ["ACKEPOCH 0:0 -1"]);
         alone.hear(Says::Snap(at(2, 0)));
-        alone.member.image_read(alone.now, alone.link);
+        alone.member.on_snapshot_received(alone.now, alone.link);
         alone.outcome();
     };
     let again = ["dials 3", "FOLLOWERINFO 2:0 I am 2 zk-zab 1"];
@@ -126,8 +126,8 @@ fn h10_what_cannot_go_on_asks_for_an_image_once() {
         assert_eq!(alone.hear(proposal(2, 2)), ["hangs up"], "one is enough");
     }
     // The disk has nothing to which it could go back.
-    let mut alone = Alone::follower(Found {
-        whole: at(1, 3),
+    let mut alone = Alone::follower(RecoveredState {
+        log_start: at(1, 3),
         ..found([])
     });
     alone.hear(proposes(2));
@@ -160,18 +160,18 @@ fn h10_a_later_epoch_is_told_the_truth_and_then_asked_for_an_image() {
 #[test]
 fn h11_a_tree_that_differs_is_replaced_once() {
     let mut alone = follower(OURS);
-    assert!(alone.member.differs(alone.now));
+    assert!(alone.member.on_digest_mismatch(alone.now));
     assert_eq!(
         alone.outcome()[..3],
         ["hangs up", "looks for a leader", "dials 3"]
     );
     assert_eq!(alone.hear(proposes(2)), ["ACKEPOCH 0:0 -1"]);
     alone.hear(Says::Snap(at(2, 0)));
-    alone.member.image_read(alone.now, alone.link);
+    alone.member.on_snapshot_received(alone.now, alone.link);
     alone.hear(Says::NewLeader(at(2, 0), Bytes::new()));
     alone.hear(Says::UpToDate);
     assert!(
-        !alone.member.differs(alone.now),
+        !alone.member.on_digest_mismatch(alone.now),
         "another one would not help"
     );
     assert!(alone.outcome().is_empty());
@@ -181,19 +181,19 @@ fn h11_a_tree_that_differs_is_replaced_once() {
 #[test]
 fn h11_who_differs_all_the_same_asks_the_next_leader() {
     let mut alone = follower(OURS);
-    alone.member.differs(alone.now);
+    alone.member.on_digest_mismatch(alone.now);
     alone.outcome();
     alone.hear(proposes(2));
     alone.hear(Says::Snap(at(2, 0)));
-    alone.member.image_read(alone.now, alone.link);
+    alone.member.on_snapshot_received(alone.now, alone.link);
     alone.hear(Says::NewLeader(at(2, 0), Bytes::new()));
     alone.hear(Says::UpToDate);
-    alone.member.differs(alone.now);
+    alone.member.on_digest_mismatch(alone.now);
     // The connection is lost, and the leader is still there: nothing has changed.
-    alone.member.unlinked(alone.now, alone.link);
+    alone.member.on_disconnect(alone.now, alone.link);
     alone.elect(3);
     assert_eq!(alone.hear(proposes(2)), ["ACKEPOCH 2:0 -1"]);
-    alone.member.unlinked(alone.now, alone.link);
+    alone.member.on_disconnect(alone.now, alone.link);
     alone.elect(3);
     alone.hear(proposes(3));
     assert_eq!(
@@ -205,8 +205,8 @@ fn h11_who_differs_all_the_same_asks_the_next_leader() {
 
 #[test]
 fn h11_a_tree_that_the_log_contradicts_is_replaced() {
-    let mut alone = Alone::follower(Found {
-        differs: true,
+    let mut alone = Alone::follower(RecoveredState {
+        has_digest_mismatch: true,
         ..found(1..4)
     });
     alone.hear(proposes(2));
@@ -217,11 +217,11 @@ fn h11_a_tree_that_the_log_contradicts_is_replaced() {
 #[test]
 fn h11_who_has_to_lead_builds_its_tree_anew() {
     let mut alone = follower(OURS);
-    alone.member.differs(alone.now);
+    alone.member.on_digest_mismatch(alone.now);
     alone.outcome();
     // The leader is gone, too.
     for _ in 0..5 {
-        alone.member.unlinked(alone.now, alone.link);
+        alone.member.on_disconnect(alone.now, alone.link);
         alone.pass(100);
     }
     assert_eq!(alone.elect(2), ["builds its tree from disk"]);
@@ -286,7 +286,7 @@ fn b7_a_silent_leader_is_left() {
         assert!(alone.pass(1199).is_empty());
     }
     assert_eq!(ours.pass(1), ["hangs up", "looks for a leader"]);
-    let left = LIMITS.tick * LIMITS.sync - std::time::Duration::from_millis(1199);
+    let left = LIMITS.tick_time * LIMITS.sync_limit - std::time::Duration::from_millis(1199);
     assert!(other.pass(left.as_millis() as u64 - 1).is_empty());
     assert_eq!(other.pass(1), ["hangs up", "looks for a leader"]);
 }
@@ -326,18 +326,18 @@ fn w5_a_member_votes_when_its_disk_is_done() {
     let mut alone = follower(OURS);
     alone.disk_is_slow = true;
     alone.hear(proposal(2, 1));
-    alone.member.unlinked(alone.now, alone.link);
+    alone.member.on_disconnect(alone.now, alone.link);
     assert_eq!(alone.outcome(), ["hangs up", "looks for a leader"]);
-    assert_eq!(alone.member.wakes(), None, "it waits for the disk");
+    assert_eq!(alone.member.next_deadline(), None, "it waits for the disk");
     alone.written();
-    assert!(alone.member.wakes().is_some());
+    assert!(alone.member.next_deadline().is_some());
 }
 
 #[test]
 fn w6_a_part_of_a_history_is_marked_on_disk() {
-    let mut alone = Alone::follower(Found {
-        is_blank: true,
-        ..Found::default()
+    let mut alone = Alone::follower(RecoveredState {
+        may_have_lost_log: true,
+        ..RecoveredState::default()
     });
     alone.hear(proposes(2));
     assert_eq!(

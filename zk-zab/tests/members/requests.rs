@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use zk_zab::{Limits, Role};
+use zk_zab::{Role, Timeouts};
 
 use crate::world::World;
 
@@ -93,10 +93,10 @@ fn q6_without_a_leader_nobody_is_asked() {
 /// With the usual times of `zoo.cfg`, of which `syncLimit` alone would be ten seconds.
 #[test]
 fn b7_another_leader_serves_two_seconds_after_one_fell_silent() {
-    let limits = Limits {
-        tick: Duration::from_secs(2),
-        init: 10,
-        sync: 5,
+    let limits = Timeouts {
+        tick_time: Duration::from_secs(2),
+        init_limit: 10,
+        sync_limit: 5,
     };
     let mut world = World::peaceful_with(5, limits);
     let old = world.until(World::leader);

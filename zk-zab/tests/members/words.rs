@@ -31,7 +31,7 @@ pub(crate) fn vote(said: &Notification) -> String {
 }
 
 fn info(info: &LearnerInfo) -> String {
-    let more = String::from_utf8_lossy(&info.more);
+    let more = String::from_utf8_lossy(&info.extension);
     format!("I am {} {more}", info.id.0).trim_end().to_owned()
 }
 
@@ -85,32 +85,34 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
 /// `None` for what is no secret between a member and its server.
 pub(crate) fn output(output: &Output) -> Option<String> {
     Some(match output {
-        Output::Vote(..) | Output::Touched(_) => return None,
+        Output::SendNotification(..) | Output::Touched(_) => return None,
         Output::Send(_, said) => message(said),
-        Output::SendImage(_) => "image".to_owned(),
-        Output::Dial(_, leader) => format!("dials {}", leader.0),
+        Output::SendSnapshot(_) => "image".to_owned(),
+        Output::Connect(_, leader) => format!("dials {}", leader.0),
         Output::Close(_) => "hangs up".to_owned(),
         Output::Write(_, Write::AcceptedEpoch(epoch)) => format!("writes acceptedEpoch {epoch}"),
         Output::Write(_, Write::CurrentEpoch(epoch)) => format!("writes currentEpoch {epoch}"),
         Output::Write(_, Write::Append(txn)) => format!("writes {}", zxid(txn.zxid)),
         Output::Write(_, Write::Truncate(last)) => format!("cuts its log behind {}", zxid(*last)),
-        Output::Write(_, Write::Install(last)) => format!("writes the image of {}", zxid(*last)),
-        Output::Write(_, Write::Blank(true)) => "writes that it is blank".to_owned(),
-        Output::Write(_, Write::Blank(false)) => "writes that it is not blank".to_owned(),
+        Output::Write(_, Write::InstallSnapshot(last)) => {
+            format!("writes the image of {}", zxid(*last))
+        }
+        Output::Write(_, Write::MayHaveLostLog(true)) => "writes that it is blank".to_owned(),
+        Output::Write(_, Write::MayHaveLostLog(false)) => "writes that it is not blank".to_owned(),
         Output::Deliver(txn) => format!("applies {}", zxid(txn.zxid)),
         Output::Rebuild => "builds its tree from disk".to_owned(),
-        Output::UseImage => "uses the image".to_owned(),
+        Output::InstallSnapshot => "uses the image".to_owned(),
         Output::ReadLog(_, after, or_image) => {
             let how = if *or_image { ", or its tree" } else { "" };
             format!("reads its log behind {}{how}", zxid(*after))
         }
-        Output::Over(why) => format!("gives up: {why}"),
+        Output::RoleEnded(why) => format!("gives up: {why}"),
         Output::Role(Role::Looking) => "looks for a leader".to_owned(),
         Output::Role(Role::Leading(epoch)) => format!("leads epoch {epoch}"),
         Output::Role(Role::Following(epoch, leader)) => {
             format!("follows {} in epoch {epoch}", leader.0)
         }
-        Output::Asked { request, .. } => format!("prepares {}", request_of(request)),
+        Output::Prepare { request, .. } => format!("prepares {}", request_of(request)),
         Output::Synced(token) => format!("has synced {token}"),
         Output::Revalidate(_, session) => format!("looks for session {}", session.id),
         Output::Revalidated(session, lives) => format!("session {session} lives: {lives}"),

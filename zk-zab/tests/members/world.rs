@@ -6,15 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use zk_proto::quorum::{LearnerInfo, Notification, QuorumMessage, ServerId};
 use zk_proto::{SessionId, Xid, Zxid};
-use zk_zab::{Ensemble, Found, Limits, Link, Member, Output, Role, Ticket, Txn, Write};
+use zk_zab::{
+    Member, Output, QuorumConfig, QuorumConnId, RecoveredState, Role, Ticket, Timeouts, Txn, Write,
+};
 
 use crate::clients::{Clients, txn};
 use crate::words;
 
-pub(crate) const LIMITS: Limits = Limits {
-    tick: Duration::from_millis(100),
-    init: 10,
-    sync: 5,
+pub(crate) const LIMITS: Timeouts = Timeouts {
+    tick_time: Duration::from_millis(100),
+    init_limit: 10,
+    sync_limit: 5,
 };
 
 #[derive(Debug, Clone)]
@@ -42,7 +44,7 @@ impl Disk {
         match write {
             Write::AcceptedEpoch(epoch) => self.accepted_epoch = epoch,
             Write::CurrentEpoch(epoch) => self.current_epoch = epoch,
-            Write::Blank(is_blank) => self.is_blank = is_blank,
+            Write::MayHaveLostLog(is_blank) => self.is_blank = is_blank,
             Write::Append(txn) => self.log.push(txn),
             Write::Truncate(Zxid(0)) => {
                 self.snapshot = Default::default();
@@ -56,7 +58,7 @@ impl Disk {
                 );
                 self.log.retain(|txn| txn.zxid <= last);
             }
-            Write::Install(last) => {
+            Write::InstallSnapshot(last) => {
                 self.snapshot = (last, image.to_vec());
                 self.log.clear();
                 self.current_epoch = self.current_epoch.max(last.epoch());
@@ -110,7 +112,7 @@ pub(crate) struct Server {
     /// How often it has crashed.
     life: u32,
     /// Its connections, and where what it says there goes.
-    links: BTreeMap<Link, u64>,
+    links: BTreeMap<QuorumConnId, u64>,
     pub(crate) disk: Disk,
     pub(crate) writes: VecDeque<(Ticket, Write, Vec<Txn>)>,
     /// What the replica has.
@@ -119,7 +121,7 @@ pub(crate) struct Server {
     pub(crate) image: Vec<Txn>,
     pub(crate) clients: Clients,
     /// Parts of the log that learners lack.
-    reads: VecDeque<(Link, Zxid)>,
+    reads: VecDeque<(QuorumConnId, Zxid)>,
 }
 
 impl Server {
@@ -146,7 +148,7 @@ impl Server {
 pub(crate) struct Pipe {
     pub(crate) to: usize,
     life: u32,
-    link: Link,
+    link: QuorumConnId,
     pub(crate) said: VecDeque<Said>,
 }
 
@@ -167,7 +169,7 @@ pub(crate) struct World {
     /// How many clients have asked for something, and how many sessions were said to have been heard from.
     pub(crate) requests: i32,
     pub(crate) touched: usize,
-    pub(crate) limits: Limits,
+    pub(crate) limits: Timeouts,
     /// The last counter of each epoch.
     pub(crate) last_counter: u32,
     /// What was said and done, and when.
@@ -184,7 +186,7 @@ impl World {
         world.is_rough = true;
         if world.random.bool() {
             // Then our members do not wait for it.
-            world.limits.sync = 50;
+            world.limits.sync_limit = 50;
         }
         if world.random.u8(..3) == 0 {
             world.last_counter = world.random.u32(1..20);
@@ -201,7 +203,7 @@ impl World {
         Self::peaceful_with(voters, LIMITS)
     }
 
-    pub(crate) fn peaceful_with(voters: usize, limits: Limits) -> Self {
+    pub(crate) fn peaceful_with(voters: usize, limits: Timeouts) -> Self {
         let mut world = Self::quiet(voters, 0);
         world.limits = limits;
         (0..voters).for_each(|at| world.start(at));
@@ -236,7 +238,8 @@ impl World {
 
     /// Lets time pass until something holds.
     pub(crate) fn until<T>(&mut self, holds: impl Fn(&Self) -> Option<T>) -> T {
-        let deadline = self.now + self.limits.tick * 2 * (self.limits.init + self.limits.sync);
+        let deadline = self.now
+            + self.limits.tick_time * 2 * (self.limits.init_limit + self.limits.sync_limit);
         loop {
             if let Some(found) = holds(self) {
                 return found;
@@ -268,8 +271,8 @@ impl World {
             Some(self.pipes.get(pipe)?.to + 1)
         };
         let to = match output {
-            Output::Vote(to, said) => Some((to.0 as usize, words::vote(said))),
-            Output::Send(link, _) | Output::SendImage(link) => {
+            Output::SendNotification(to, said) => Some((to.0 as usize, words::vote(said))),
+            Output::Send(link, _) | Output::SendSnapshot(link) => {
                 peer(link).zip(words::output(output))
             }
             _ => None,
@@ -289,7 +292,7 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, at: usize) {
-        let ensemble = Ensemble::majority((1..).map(ServerId).take(self.voters));
+        let ensemble = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
         let server = &mut self.servers[at];
         let disk = &mut server.disk;
         // Sometimes there is a snapshot, and only the end of the log is kept in memory.
@@ -302,14 +305,14 @@ impl World {
             0
         };
         let (before, txns) = disk.log.split_at(forgotten);
-        let found = Found {
+        let found = RecoveredState {
             accepted_epoch: disk.accepted_epoch,
             current_epoch: disk.current_epoch,
-            floor: before.last().map_or(disk.snapshot.0, |txn| txn.zxid),
+            base_zxid: before.last().map_or(disk.snapshot.0, |txn| txn.zxid),
             txns: txns.to_vec(),
-            whole: disk.snapshot.0,
-            differs: false,
-            is_blank: disk.is_blank,
+            log_start: disk.snapshot.0,
+            has_digest_mismatch: false,
+            may_have_lost_log: disk.is_blank,
         };
         server.replica = disk.replica();
         server.reads.clear();
@@ -321,7 +324,7 @@ impl World {
             self.limits,
             found,
         );
-        member.end_epochs_at(self.last_counter);
+        member.set_max_zxid_counter(self.last_counter);
         server.member = Some(member);
         self.note(format!("{} starts", at + 1));
         self.connect_votes(at);
@@ -335,7 +338,7 @@ impl World {
                 for (one, other) in [(at, other), (other, at)] {
                     let peer = self.servers[other].id;
                     if let Some(member) = &mut self.servers[one].member {
-                        member.connected(self.now, peer, is_up);
+                        member.on_peer_connectivity(self.now, peer, is_up);
                     }
                     self.run(one);
                 }
@@ -395,22 +398,22 @@ impl World {
         while let Some(output) = self.servers[at]
             .member
             .as_mut()
-            .and_then(Member::next_output)
+            .and_then(Member::poll_output)
         {
             self.note_output(at, &output);
             match output {
-                Output::Vote(to, said) => {
+                Output::SendNotification(to, said) => {
                     let to = usize::try_from(to.0 - 1).unwrap();
                     self.votes.insert((at, to), said);
                 }
-                Output::Dial(link, leader) => {
+                Output::Connect(link, leader) => {
                     let leader = usize::try_from(leader.0 - 1).unwrap();
                     self.dial(at, link, leader);
                 }
                 Output::Send(link, message) => {
                     self.say(at, link, Said::Message(message));
                 }
-                Output::SendImage(link) => {
+                Output::SendSnapshot(link) => {
                     let image = self.servers[at].replica.clone();
                     self.say(at, link, Said::Image(image));
                 }
@@ -423,7 +426,7 @@ impl World {
                 Output::Write(ticket, write) => {
                     let server = &mut self.servers[at];
                     let image = match write {
-                        Write::Install(_) => server.image.clone(),
+                        Write::InstallSnapshot(_) => server.image.clone(),
                         _ => Vec::new(),
                     };
                     server.writes.push_back((ticket, write, image));
@@ -437,15 +440,17 @@ impl World {
                     }
                     server.replica = disk.replica();
                 }
-                Output::UseImage => self.servers[at].replica = self.servers[at].image.clone(),
-                Output::Over(_) => {}
+                Output::InstallSnapshot => {
+                    self.servers[at].replica = self.servers[at].image.clone()
+                }
+                Output::RoleEnded(_) => {}
                 Output::Role(role) => {
                     self.servers[at].clients.start_anew();
                     if role != Role::Looking {
                         self.give_up_writes(at);
                     }
                 }
-                Output::Asked { from, request } => {
+                Output::Prepare { from, request } => {
                     let asked = &mut self.servers[at].clients.asked;
                     asked.push_back((from, request));
                 }
@@ -457,10 +462,20 @@ impl World {
         }
     }
 
-    fn say(&mut self, at: usize, link: Link, mut said: Said) {
+    fn say(&mut self, at: usize, link: QuorumConnId, mut said: Said) {
         if let Said::Message(
-            QuorumMessage::FollowerInfo(_, LearnerInfo { more, .. })
-            | QuorumMessage::ObserverInfo(_, LearnerInfo { more, .. })
+            QuorumMessage::FollowerInfo(
+                _,
+                LearnerInfo {
+                    extension: more, ..
+                },
+            )
+            | QuorumMessage::ObserverInfo(
+                _,
+                LearnerInfo {
+                    extension: more, ..
+                },
+            )
             | QuorumMessage::LeaderInfo(.., more),
         ) = &mut said
             && self.servers[at].is_foreign
@@ -474,12 +489,12 @@ impl World {
         }
     }
 
-    fn dial(&mut self, at: usize, link: Link, leader: usize) {
+    fn dial(&mut self, at: usize, link: QuorumConnId, leader: usize) {
         if self.is_cut(at, leader) || self.is_rough && self.random.u8(..10) == 0 {
-            self.tell(at, |member, now| member.unlinked(now, link));
+            self.tell(at, |member, now| member.on_disconnect(now, link));
             return;
         }
-        let back = self.servers[leader].member.as_mut().unwrap().next_link();
+        let back = self.servers[leader].member.as_mut().unwrap().next_conn_id();
         for ((from, link), (to, back)) in
             [((at, link), (leader, back)), ((leader, back), (at, link))]
         {
@@ -493,8 +508,8 @@ impl World {
             self.pipes.insert(self.opened, pipe);
             self.servers[from].links.insert(link, self.opened);
         }
-        self.tell(leader, |member, now| member.linked(now, back));
-        self.tell(at, |member, now| member.linked(now, link));
+        self.tell(leader, |member, now| member.on_connect(now, back));
+        self.tell(at, |member, now| member.on_connect(now, link));
     }
 
     /// Something happens at a member, if it runs.
@@ -535,7 +550,7 @@ impl World {
             }
             None => return false,
             Some(Said::Message(message)) => {
-                self.tell(to, |member, now| member.receive(now, link, message));
+                self.tell(to, |member, now| member.on_message(now, link, message));
             }
             Some(Said::Image(image)) => {
                 self.servers[to].image = image;
@@ -545,16 +560,16 @@ impl World {
                     && back.life == self.servers[back.to].life
                 {
                     let (sender, link) = (back.to, back.link);
-                    self.tell(sender, |member, now| member.image_sent(now, link));
+                    self.tell(sender, |member, now| member.on_snapshot_sent(now, link));
                 }
                 self.tell(to, |member, now| {
-                    member.image_read(now, link);
+                    member.on_snapshot_received(now, link);
                 });
             }
             Some(Said::End) => {
                 self.pipes.remove(&number);
                 self.servers[to].links.remove(&link);
-                self.tell(to, |member, now| member.unlinked(now, link));
+                self.tell(to, |member, now| member.on_disconnect(now, link));
             }
         }
         true
@@ -567,7 +582,7 @@ impl World {
         {
             let sender = self.servers[from].id;
             let member = self.servers[to].member.as_mut().unwrap();
-            member.receive_vote(self.now, sender, &said);
+            member.on_notification(self.now, sender, &said);
             self.run(to);
         }
     }
@@ -582,7 +597,7 @@ impl World {
             last = Some(ticket);
         }
         if let (Some(member), Some(ticket)) = (&mut server.member, last) {
-            member.written(self.now, ticket);
+            member.on_persisted(self.now, ticket);
             self.run(at);
         }
     }
@@ -593,7 +608,9 @@ impl World {
             let is_stopped = self.servers[at].is_stopped;
             if let Some(member) = &mut self.servers[at].member
                 && !is_stopped
-                && member.wakes().is_some_and(|wakes| wakes <= self.now)
+                && member
+                    .next_deadline()
+                    .is_some_and(|wakes| wakes <= self.now)
             {
                 member.tick(self.now);
                 self.run(at);
@@ -609,8 +626,8 @@ impl World {
         if let Some((link, after)) = server.reads.pop_front() {
             let found = server.disk.read(after, most).filter(|_| !is_rough);
             self.tell(at, |member, now| match found {
-                Some((floor, txns)) => member.log_read(now, link, floor, txns),
-                None => member.log_lacks(now, link),
+                Some((floor, txns)) => member.on_log_read(now, link, floor, txns),
+                None => member.on_log_unavailable(now, link),
             });
         }
     }

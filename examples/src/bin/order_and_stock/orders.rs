@@ -39,13 +39,13 @@ async fn coordinate(client: &Client, book: &Book, time_limit: Duration) -> Resul
         };
         // An order whose transaction was finished is decided in the book: so this one was never begun.
         if coordinator.resume(&id).await?.is_none() {
-            let transaction = coordinator.begin(&id).time_limit(time_limit);
+            let transaction = coordinator.begin(&id).timeout(time_limit);
             let transaction = transaction.participant("orders", "");
             transaction.participant("stock", apples).start().await?;
         }
     }
     reached("begun");
-    for transaction in coordinator.open().await? {
+    for transaction in coordinator.unfinished().await? {
         let decision = transaction.decision().await?;
         reached("decided");
         decide(book, transaction.id(), &decision)?;
@@ -100,7 +100,7 @@ async fn take_part(client: &Client, book: &Book) -> Result<(), Failure> {
                 reached("told");
                 decide(book, decided.id(), decided.decision())?;
                 reached("applied");
-                decided.applied().await?;
+                decided.mark_applied().await?;
                 reached("acknowledged");
             }
         }

@@ -35,7 +35,7 @@ pub(crate) async fn run(client: &Client, book: Book) -> Result<(), Failure> {
                 let is_committed = decided.decision().is_committed();
                 book.change(|stock| apply(stock, decided.id(), is_committed))?;
                 reached("applied");
-                decided.applied().await?;
+                decided.mark_applied().await?;
                 reached("acknowledged");
             }
         }

@@ -10,9 +10,9 @@
 //!
 //! Every choice depends on the seed and on nothing else. `HAZARDS` lists what is never sent.
 
+mod arguments;
 mod operations;
-mod places;
-mod watching;
+mod watches;
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -23,26 +23,26 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, OpCode};
 
-use super::step::{Damage, Op, Pass, Seen, Step};
-use super::{Peer, Rules};
+use super::step::{Corruption, Op, PasswordKind, SeenZxid, Step};
+use super::{ApacheVersion, Rules};
 use testkit::dump::SUPER_PASSWORD;
 
 /// How many clients a history has.
 pub const CLIENTS: usize = 4;
 
 /// How many of a thousand steps kill the server; each costs Java a second.
-const RESTARTS_IN_1000: u32 = 2;
+const RESTARTS_PER_1000_STEPS: u32 = 2;
 
 /// Makes a history with about `count` operations. Those of even seeds restart the server, those of odd ones use quotas.
 #[must_use]
 pub fn history(seed: u64, count: usize, rules: Rules) -> Vec<Step> {
-    let mut maker = Maker {
+    let mut generator = Generator {
         rng: Rng::with_seed(seed),
         rules,
         // quota-after-restart
         restarts: seed.is_multiple_of(2),
         pipelined: false,
-        recent: Vec::new(),
+        recent_paths: Vec::new(),
     };
     let mut steps: Vec<Step> = (0..CLIENTS)
         .map(|client| Step::Connect {
@@ -64,10 +64,10 @@ pub fn history(seed: u64, count: usize, rules: Rules) -> Vec<Step> {
         .map(plain_create)
         .into(),
     });
-    let mut made = 0;
-    while made < count {
-        let step = maker.step();
-        made += match &step {
+    let mut op_count = 0;
+    while op_count < count {
+        let step = generator.step();
+        op_count += match &step {
             Step::Requests { ops, .. } => ops.len(),
             _ => 1,
         };
@@ -86,7 +86,7 @@ fn plain_create(path: &str) -> Op {
     Op::new(OpCode::CREATE, Request::Create(body))
 }
 
-struct Maker {
+struct Generator {
     rng: Rng,
     rules: Rules,
     /// Whether the server is restarted now and then; there are no quotas then.
@@ -94,10 +94,10 @@ struct Maker {
     /// Whether the operation being made shares its packet with others.
     pipelined: bool,
     /// Paths used lately: what happened at a place is worth asking about.
-    recent: Vec<String>,
+    recent_paths: Vec<String>,
 }
 
-impl Maker {
+impl Generator {
     fn chance(&mut self, percent: u32) -> bool {
         self.rng.u32(..100) < percent
     }
@@ -108,7 +108,7 @@ impl Maker {
 
     fn step(&mut self) -> Step {
         let client = self.rng.usize(..CLIENTS);
-        if self.restarts && self.rng.u32(..1000) < RESTARTS_IN_1000 {
+        if self.restarts && self.rng.u32(..1000) < RESTARTS_PER_1000_STEPS {
             return Step::Restart;
         }
         match self.rng.u32(..100) {
@@ -118,37 +118,42 @@ impl Maker {
             }
             2..=4 => Step::Attach {
                 client,
-                seen: self.pick(&[Seen::Nothing, Seen::Last, Seen::Last, Seen::Ahead]),
+                seen: self.pick(&[
+                    SeenZxid::Zero,
+                    SeenZxid::Last,
+                    SeenZxid::Last,
+                    SeenZxid::Ahead,
+                ]),
                 password: self.pick(&[
-                    Pass::Right,
-                    Pass::Right,
-                    Pass::Right,
-                    Pass::Wrong,
-                    Pass::Null,
+                    PasswordKind::Correct,
+                    PasswordKind::Correct,
+                    PasswordKind::Correct,
+                    PasswordKind::Wrong,
+                    PasswordKind::Null,
                 ]),
                 takeover: self.rng.bool(),
             },
-            5..=6 => Step::HangUp { client },
+            5..=6 => Step::Disconnect { client },
             7..=24 => {
                 self.pipelined = true;
                 let count = self.rng.usize(2..9);
-                let ops = (0..count).map(|_| self.common()).collect();
+                let ops = (0..count).map(|_| self.common_op()).collect();
                 self.pipelined = false;
                 Step::Requests { client, ops }
             }
             25..=32 => Step::Requests {
                 client,
-                ops: vec![self.rare()],
+                ops: vec![self.unpipelined_op()],
             },
             _ => Step::Requests {
                 client,
-                ops: vec![self.common()],
+                ops: vec![self.common_op()],
             },
         }
     }
 
     /// Operations that must be alone in their packet, because their answer overtakes or ends the connection.
-    fn rare(&mut self) -> Op {
+    fn unpipelined_op(&mut self) -> Op {
         match self.rng.u32(..100) {
             0..=31 => {
                 let auth = self.pick(&["u1:p1", "u1:p1", "u2:p2", "nocolon", "", ":", "a:b:c"]);
@@ -259,7 +264,7 @@ impl Maker {
         }
     }
 
-    fn common(&mut self) -> Op {
+    fn common_op(&mut self) -> Op {
         let mut op = match self.rng.u32(..100) {
             0..=21 => self.create(),
             22..=31 => {
@@ -305,7 +310,7 @@ impl Maker {
             73..=81 => self.multi(),
             82..=84 => self.multi_read(),
             85..=89 => self.add_watch(),
-            90..=93 => self.watcher_type(),
+            90..=93 => self.check_or_remove_watches(),
             94..=95 => self.set_watches(),
             96 => {
                 let prefix = self.pick(&["/", "", "/o", "/o/a", "/l", "/nowhere"]);
@@ -325,11 +330,11 @@ impl Maker {
             }
         };
         // undecodable-write
-        let may_cut = self.rules.peer == Peer::V39 || !is_write(op.code);
-        op.damage = match self.rng.u32(..100) {
-            0 if may_cut => Damage::Cut(self.rng.usize(..1000)),
-            1 => Damage::Trail(self.rng.usize(1..9)),
-            _ => Damage::None,
+        let may_truncate = self.rules.version == ApacheVersion::V39 || !is_write(op.code);
+        op.corruption = match self.rng.u32(..100) {
+            0 if may_truncate => Corruption::Truncate(self.rng.usize(..1000)),
+            1 => Corruption::TrailingZeros(self.rng.usize(1..9)),
+            _ => Corruption::None,
         };
         op
     }

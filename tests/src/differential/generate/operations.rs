@@ -7,12 +7,12 @@ use zk_proto::session::{
     PathWatchRequest, Request, SetAclRequest, SetDataRequest,
 };
 
-use super::Maker;
-use super::places::Style;
-use crate::differential::Peer;
+use super::Generator;
+use super::arguments::WatchKind;
+use crate::differential::ApacheVersion;
 use crate::differential::step::Op;
 
-impl Maker {
+impl Generator {
     pub(super) fn create(&mut self) -> Op {
         let ttl = self.chance(12);
         if ttl {
@@ -43,7 +43,7 @@ impl Maker {
             flags = self.pick(&[5, 6, 7, -1, i32::MAX]);
         }
         if matches!(flags, 2 | 3) {
-            self.make_prefix(&mut path);
+            self.make_sequential_prefix(&mut path);
         }
         let acl = self.acl(&path);
         let null = self.chance(1) && self.chance(50);
@@ -67,7 +67,7 @@ impl Maker {
             flags = self.pick(&[7, -1, 99]);
         }
         if flags == 6 {
-            self.make_prefix(&mut path);
+            self.make_sequential_prefix(&mut path);
         }
         let acl = self.acl(&path);
         let data = self.data();
@@ -81,7 +81,7 @@ impl Maker {
     }
 
     /// Turns a path into the prefix of a sequential one, now and then into its parent and a slash.
-    pub(super) fn make_prefix(&mut self, path: &mut String) {
+    pub(super) fn make_sequential_prefix(&mut self, path: &mut String) {
         match self.rng.u32(..10) {
             0 => path.push('/'),
             1 => path.push_str("/."),
@@ -106,13 +106,13 @@ impl Maker {
         ]);
         let mut watch = self.chance(45);
         let path = if code == OpCode::EXISTS {
-            self.open_path()
+            self.readable_path()
         } else if watch {
-            self.styled_path(Style::OneShot)
+            self.watch_path(WatchKind::OneShot)
         } else {
             self.path()
         };
-        watch &= code != OpCode::EXISTS || self.is_styled(&path, Style::OneShot);
+        watch &= code != OpCode::EXISTS || self.allows_watch(&path, WatchKind::OneShot);
         let path = if self.chance(1) {
             Ustring::null()
         } else {
@@ -166,7 +166,7 @@ impl Maker {
             }));
         }
         if self.chance(4) {
-            return self.odd_multi();
+            return self.malformed_multi();
         }
         Op::new(OpCode::MULTI, Request::Multi(MultiRequest { ops }))
     }
@@ -177,7 +177,7 @@ impl Maker {
             20..=34 => MultiOp::Create2(self.multi_create()),
             35..=41 => {
                 let mut body = self.multi_create();
-                if self.rules.peer == Peer::V38 {
+                if self.rules.version == ApacheVersion::V38 {
                     // container-flags-in-multi
                     body.flags = 4;
                 }
@@ -230,7 +230,7 @@ impl Maker {
     }
 
     /// A multi with an operation that no multi has, or without its end.
-    pub(super) fn odd_multi(&mut self) -> Op {
+    pub(super) fn malformed_multi(&mut self) -> Op {
         let bytes = match self.rng.u32(..3) {
             // exists inside
             0 => b"\0\0\0\x03\0\xff\xff\xff\xff\0\0\0\x02/o\0\xff\xff\xff\xff\x01\xff\xff\xff\xff"

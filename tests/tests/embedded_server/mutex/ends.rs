@@ -6,10 +6,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
-use testkit::wait::{eventually, soon};
+use testkit::wait::{eventually, with_timeout};
 use tests::backend::Connect as _;
-use tests::recipe_fixture::{paths, until_state};
-use tests::simulated::Simulated;
+use tests::recipe_fixture::{participant_paths, wait_state};
+use tests::simulated::SimulatedServer;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
@@ -33,7 +33,7 @@ struct Scene {
 
 impl Scene {
     async fn new() -> Self {
-        let server = Simulated::start(Duration::from_millis(100));
+        let server = SimulatedServer::start(Duration::from_millis(100));
         let wire = server.proxy();
         let holder = server.proxy().client(TIMEOUT).await;
         Self {
@@ -61,7 +61,7 @@ impl Scene {
             "settled",
             Box::pin(async move {
                 loop {
-                    guard.settled().await?;
+                    guard.wait_resolved().await?;
                     tokio::time::sleep(GRAIN).await;
                 }
             }),
@@ -71,12 +71,12 @@ impl Scene {
             "lost",
             Box::pin(async move {
                 guard.lost().await;
-                guard.ensure()
+                guard.check_held()
             }),
         ));
         for (name, when) in [
             ("run until suspended", StopWhen::Suspended),
-            ("run", StopWhen::Unsafe),
+            ("run", StopWhen::MayHaveExpired),
             ("run until lost", StopWhen::Lost),
         ] {
             let guard = self.hold(name).await;
@@ -90,7 +90,7 @@ impl Scene {
             "revocations",
             Box::pin(async move {
                 assert_eq!(guard.revocations().next().await, None);
-                guard.ensure()
+                guard.check_held()
             }),
         ));
         let mutex = InterProcessMutex::builder(&self.client, super::PATH);
@@ -100,7 +100,7 @@ impl Scene {
             async move { mutex.acquire().await.map(drop) }
         });
         eventually("a place in the queue", TIMEOUT, async || {
-            (paths(&mutex).await.len() == 2).then_some(())
+            (participant_paths(&mutex).await.len() == 2).then_some(())
         })
         .await;
         waits.push((
@@ -138,7 +138,7 @@ impl Scene {
             ),
             (
                 "enter",
-                Box::pin(async move { six.enter().await?.turn().await.map(drop) }),
+                Box::pin(async move { six.enter().await?.wait().await.map(drop) }),
             ),
         ]
     }
@@ -161,19 +161,19 @@ async fn all_end(waits: Vec<Wait>, limit: Duration) -> BTreeMap<&'static str, Er
 async fn what_belongs_to_a_session_ends_with_it_though_no_server_answers() {
     let scene = Scene::new().await;
     let waits = scene.of_the_session().await;
-    scene.wire.silence(true);
+    scene.wire.blackhole(true);
     for (name, error) in all_end(waits, TIMEOUT * 4 / 3).await {
         let expected = match name {
             "run until suspended" => matches!(error.kind(), ErrorKind::Suspended),
-            "run" => matches!(error.kind(), ErrorKind::Unsafe),
+            "run" => matches!(error.kind(), ErrorKind::MayHaveExpired),
             _ => error.is_lost(),
         };
         assert!(expected, "{name}: {error}");
     }
     // The nodes are the worker's now: they are gone with the next connection, though the server kept the session.
-    scene.wire.silence(false);
+    scene.wire.blackhole(false);
     let mutex = InterProcessMutex::new(&scene.client, "/held/release").unwrap();
-    let next = soon(mutex.acquire()).await.unwrap();
+    let next = with_timeout(mutex.acquire()).await.unwrap();
     next.release().await.unwrap();
 }
 
@@ -185,13 +185,13 @@ async fn everything_ends_with_its_client_though_no_server_answers() {
         waits.extend(scene.of_the_client());
         // So that nothing is answered before.
         scene.wire.latency(TIMEOUT / 10);
-        scene.wire.silence(silent_before);
+        scene.wire.blackhole(silent_before);
         let client = scene.client.clone();
         let wire = scene.wire.clone();
         tokio::spawn(async move {
             // All are on their way.
             tokio::time::sleep(GRAIN).await;
-            wire.silence(true);
+            wire.blackhole(true);
             assert!(client.close().await.is_err(), "nobody confirms it");
         });
         let ended = all_end(waits, TIMEOUT / 3 + GRAIN).await;
@@ -217,7 +217,7 @@ async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<()
         };
         let work = async {
             loop {
-                guard.settled().await?;
+                guard.wait_resolved().await?;
                 if let Err(error) = one_round(guard.fencing_token()).await {
                     eprintln!("a round failed: {error}");
                     return Ok::<_, Error>(());
@@ -247,17 +247,17 @@ async fn a_service_shuts_down_in_an_outage() {
             serve(&client, shutdown).await
         });
         tokio::time::sleep(TIMEOUT).await;
-        wire.silence(true);
+        wire.blackhole(true);
         let silent_since = Instant::now();
         tokio::time::sleep(TIMEOUT * tenths / 10).await;
         stop.send(()).unwrap();
-        let ended = soon(service).await.unwrap();
+        let ended = with_timeout(service).await.unwrap();
         let took = silent_since.elapsed();
         let limit = (TIMEOUT * tenths / 10).max(TIMEOUT * 4 / 3);
         assert!(took <= limit + GRAIN, "{took:?} after {tenths} tenths");
         // Somebody else may have held it before it was let go.
         assert!(ended.is_ok() || ended.unwrap_err().is_lost());
-        until_state(&scene.client, |state| {
+        wait_state(&scene.client, |state| {
             !matches!(state, SessionState::Connected { .. })
         })
         .await;
@@ -271,7 +271,7 @@ async fn what_is_dropped_in_an_outage_is_gone_with_its_session() {
         let runtime = tokio::runtime::Handle::current();
         runtime.metrics().num_alive_tasks()
     };
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let before = tasks();
     let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
@@ -279,12 +279,12 @@ async fn what_is_dropped_in_an_outage_is_gone_with_its_session() {
     let guard = mutex.acquire().await.unwrap();
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     tokio::time::sleep(GRAIN).await;
-    wire.silence(true);
+    wire.blackhole(true);
     waiting.abort();
     drop((guard, client));
     // The server's end of the connection hears of it when the network is back.
     tokio::time::sleep(TIMEOUT * 4 / 3 + Duration::from_secs(1) + GRAIN).await;
-    wire.silence(false);
+    wire.blackhole(false);
     eventually("no task is left", TIMEOUT, async || {
         (tasks() == before).then_some(())
     })

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use testkit::log::{Level, Log};
+use testkit::log::{Level, LogCapture};
 use tests::backend::Connect as _;
-use tests::recipe_fixture::{paths, until_state};
-use tests::simulated::Simulated;
+use tests::recipe_fixture::{participant_paths, wait_state};
+use tests::simulated::SimulatedServer;
 use tokio::time::Instant;
 use zk_client::ErrorKind;
 use zk_recipes::{Error, InterProcessMutex};
@@ -26,7 +26,7 @@ async fn attempt(mutex: &InterProcessMutex, limit: Duration) -> (bool, Duration)
 
 #[tokio::test(start_paused = true)]
 async fn requests_take_no_time_from_the_limit_and_waiting_does() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let (wire, other) = (server.proxy(), server.proxy().client(TIMEOUT).await);
     let client = wire.client(TIMEOUT).await;
     let (mutex, other) = (super::mutex(&client), super::mutex(&other));
@@ -45,7 +45,7 @@ async fn requests_take_no_time_from_the_limit_and_waiting_does() {
             "{took:?}"
         );
         // It says so when it is in nobody's way any more.
-        assert_eq!(paths(&other).await.len(), 1);
+        assert_eq!(participant_paths(&other).await.len(), 1);
     }
     // Let go in time.
     let let_go = async {
@@ -58,26 +58,26 @@ async fn requests_take_no_time_from_the_limit_and_waiting_does() {
 
 #[tokio::test(start_paused = true)]
 async fn time_without_a_connection_counts_and_silence_has_an_end() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
     let mutex = super::mutex(&client);
     drop(mutex.acquire().await.unwrap());
     for limit in [Duration::ZERO, Duration::from_secs(3)] {
         // On a connection that stands: nobody knows yet that nothing will come.
-        wire.silence(true);
+        wire.blackhole(true);
         let (granted, took) = attempt(&mutex, limit).await;
         assert!(!granted && took <= limit + ANSWERS + GRAIN, "{took:?}");
         assert!(client.state().is_connected());
         // Without one.
-        wire.cut();
-        until_state(&client, |state| !state.is_connected()).await;
+        wire.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
         let (granted, took) = attempt(&mutex, limit).await;
         assert!(!granted && took <= limit + GRAIN, "{took:?}");
         // Back in time.
         let back = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            wire.silence(false);
+            wire.blackhole(false);
         };
         let ((granted, _), ()) = tokio::join!(attempt(&mutex, Duration::from_secs(30)), back);
         assert!(granted);
@@ -87,13 +87,13 @@ async fn time_without_a_connection_counts_and_silence_has_an_end() {
 /// Who asks and does not queue has no use for a lock that is free some day.
 #[tokio::test(start_paused = true)]
 async fn questions_end_with_the_search_for_a_server() {
-    let server = Simulated::start(Duration::from_millis(100));
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let wire = server.proxy();
     let client = wire.client(TIMEOUT).await;
     let mutex = super::mutex(&client);
-    wire.silence(true);
-    wire.cut();
-    until_state(&client, |state| !state.is_connected()).await;
+    wire.blackhole(true);
+    wire.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
     let unreachable = |error: Error| {
         let source = error.client_error().expect("the client's error");
         matches!(source.kind(), ErrorKind::Unreachable(_))
@@ -105,8 +105,8 @@ async fn questions_end_with_the_search_for_a_server() {
 /// Curator's lock is re-entrant by thread. A task cannot be told from another one, so taking the lock again is waiting for oneself.
 #[tokio::test(start_paused = true)]
 async fn waiting_for_the_own_client_is_logged_once() {
-    let (log, _guard) = Log::at(Level::WARN);
-    let server = Simulated::start(Duration::from_millis(100));
+    let (log, _guard) = LogCapture::start(Level::WARN);
+    let server = SimulatedServer::start(Duration::from_millis(100));
     let (client, other) = (
         server.proxy().client(TIMEOUT).await,
         server.proxy().client(TIMEOUT).await,

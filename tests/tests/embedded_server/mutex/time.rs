@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use testkit::cancel::is_pending;
 use testkit::proxy::Proxy;
-use testkit::wait::{eventually, soon};
+use testkit::wait::{eventually, with_timeout};
 use tests::backend::Connect as _;
-use tests::recipe_fixture::until_state;
-use tests::simulated::Simulated;
+use tests::recipe_fixture::wait_state;
+use tests::simulated::SimulatedServer;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopWhen};
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(100);
 const GRAIN: Duration = Duration::from_millis(2);
 
 /// A holder and its wire.
-async fn holder(server: &Simulated) -> (Proxy, Client, Guard) {
+async fn holder(server: &SimulatedServer) -> (Proxy, Client, Guard) {
     let wire = server.proxy();
     let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
@@ -43,29 +43,29 @@ fn assert_about(time: Duration, expected: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn work_ends_at_the_moment_that_it_chose() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let age = Duration::from_millis(1_234);
     tokio::time::sleep(age).await;
     client.exists("/").await.unwrap();
-    wire.silence(true);
+    wire.blackhole(true);
     // The read does not extend the deadline.
     let safe = client.safe_for();
     assert_eq!(
-        (client.trusted_for(), safe),
+        (client.healthy_for(), safe),
         (TIMEOUT * 2 / 3, TIMEOUT - age)
     );
     // The heartbeat is sent with half the timeout left, and times out after a sixth.
     let doubt = safe - TIMEOUT / 3;
     let ((at_doubt, suspended), (at_unsafe, not_safe), (at_loss, lost)) = tokio::join!(
         work_on(&guard, StopWhen::Suspended),
-        work_on(&guard, StopWhen::Unsafe),
+        work_on(&guard, StopWhen::MayHaveExpired),
         work_on(&guard, StopWhen::Lost),
     );
     assert_about(at_doubt, doubt);
     assert!(matches!(suspended.kind(), ErrorKind::Suspended));
     assert_about(at_unsafe, safe);
-    assert!(matches!(not_safe.kind(), ErrorKind::Unsafe));
+    assert!(matches!(not_safe.kind(), ErrorKind::MayHaveExpired));
     assert_about(at_loss, TIMEOUT * 4 / 3);
     assert!(lost.is_lost());
 }
@@ -73,7 +73,7 @@ async fn work_ends_at_the_moment_that_it_chose() {
 /// Work that blocks its thread cannot be stopped, so it asks. The next session of the same client says nothing of this lock.
 #[tokio::test(start_paused = true)]
 async fn blocking_work_can_ask_whether_another_client_may_hold() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let ask = async |watcher: GuardWatcher| {
         let asked = tokio::task::spawn_blocking(move || watcher.safe_for());
@@ -81,8 +81,8 @@ async fn blocking_work_can_ask_whether_another_client_may_hold() {
     };
     client.exists("/").await.unwrap();
     assert_eq!(ask(guard.watcher()).await, TIMEOUT);
-    wire.silence(true);
-    until_state(&client, |state| !state.is_connected()).await;
+    wire.blackhole(true);
+    wait_state(&client, |state| !state.is_connected()).await;
     // Suspended, and still safe: nobody else can hold yet.
     assert!(!guard.is_held());
     let left = guard.safe_for();
@@ -90,8 +90,8 @@ async fn blocking_work_can_ask_whether_another_client_may_hold() {
     tokio::time::sleep(left).await;
     assert_eq!(ask(guard.watcher()).await, Duration::ZERO);
     tokio::time::sleep(TIMEOUT).await;
-    wire.silence(false);
-    until_state(&client, SessionState::is_connected).await;
+    wire.blackhole(false);
+    wait_state(&client, SessionState::is_connected).await;
     assert!(!client.safe_for().is_zero());
     assert!(guard.safe_for().is_zero() && guard.watcher().safe_for().is_zero());
 
@@ -106,46 +106,46 @@ async fn blocking_work_can_ask_whether_another_client_may_hold() {
 /// The moment moves on with each answer, the one to a reconnection included, and the work knows nothing of it all.
 #[tokio::test(start_paused = true)]
 async fn a_doubt_that_ends_in_time_interrupts_nothing() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let faults = async {
         for _ in 0..20 {
-            wire.silence(true);
-            until_state(&client, |state| !state.is_connected()).await;
+            wire.blackhole(true);
+            wait_state(&client, |state| !state.is_connected()).await;
             tokio::time::sleep(TIMEOUT / 5).await;
-            wire.silence(false);
-            until_state(&client, SessionState::is_connected).await;
+            wire.blackhole(false);
+            wait_state(&client, SessionState::is_connected).await;
         }
     };
     guard.run(faults).await.unwrap();
-    guard.settled().await.unwrap();
+    guard.wait_resolved().await.unwrap();
     guard.release().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shorter_timeout_after_a_reconnection_ends_work_earlier() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let shorter = TIMEOUT / 3;
     let faults = async {
-        wire.grant(shorter);
-        wire.cut();
+        wire.override_session_timeout(shorter);
+        wire.disconnect_all();
         eventually("the shorter timeout counts", TIMEOUT, async || {
             (client.safe_for() <= shorter).then_some(())
         })
         .await;
-        wire.silence(true);
+        wire.blackhole(true);
         Instant::now() + client.safe_for()
     };
-    let ((_, why), safe_until) = tokio::join!(work_on(&guard, StopWhen::Unsafe), faults);
+    let ((_, why), safe_until) = tokio::join!(work_on(&guard, StopWhen::MayHaveExpired), faults);
     assert_about(safe_until.elapsed(), Duration::ZERO);
-    assert!(matches!(why.kind(), ErrorKind::Unsafe), "{why}");
+    assert!(matches!(why.kind(), ErrorKind::MayHaveExpired), "{why}");
 }
 
 /// Answers that take longer and longer: in doubt, with a connection that stands. Nothing but an answer ends that.
 #[tokio::test(start_paused = true)]
 async fn a_doubt_over_a_slow_connection_ends_with_an_answer() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let mut latency = Duration::ZERO;
     while latency < TIMEOUT / 5 {
@@ -166,12 +166,12 @@ async fn a_doubt_over_a_slow_connection_ends_with_an_answer() {
     assert!(!acquiring.is_finished() && !guard.is_held());
     wire.latency(Duration::ZERO);
     let asked = Instant::now();
-    soon(guard.settled()).await.unwrap();
+    with_timeout(guard.wait_resolved()).await.unwrap();
     assert!(guard.is_held());
     // Requests in flight keep their latency, and new evidence takes a ping interval to mature.
     let took = asked.elapsed();
     assert!(took <= latency * 2 + TIMEOUT / 3, "{took:?}");
-    assert!(soon(acquiring).await.unwrap());
+    assert!(with_timeout(acquiring).await.unwrap());
     let mut changed = std::pin::pin!(changes.next());
     assert!(is_pending(changed.as_mut()).await, "nothing but the answer");
 }
@@ -179,13 +179,13 @@ async fn a_doubt_over_a_slow_connection_ends_with_an_answer() {
 /// A server that is cut off from its ensemble answers, and the others end the session all the same.
 #[tokio::test(start_paused = true)]
 async fn answers_of_a_read_only_server_keep_no_work_going() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     client.exists("/").await.unwrap();
     let answered = Instant::now();
     let faults = async {
-        wire.pretend_read_only(true);
-        wire.cut();
+        wire.emulate_read_only(true);
+        wire.disconnect_all();
         loop {
             tokio::time::sleep(TIMEOUT / 10).await;
             // The connection is lost at first.
@@ -194,37 +194,37 @@ async fn answers_of_a_read_only_server_keep_no_work_going() {
     };
     tokio::select! {
         () = faults => {}
-        (_, why) = work_on(&guard, StopWhen::Unsafe) => {
-            assert!(matches!(why.kind(), ErrorKind::Unsafe), "{why}");
+        (_, why) = work_on(&guard, StopWhen::MayHaveExpired) => {
+            assert!(matches!(why.kind(), ErrorKind::MayHaveExpired), "{why}");
         }
     }
     assert_about(answered.elapsed(), TIMEOUT);
     assert!(client.state().is_connected());
     // Still held, as it turns out: the work may be taken up again.
-    wire.pretend_read_only(false);
-    wire.cut();
-    guard.settled().await.unwrap();
+    wire.emulate_read_only(false);
+    wire.disconnect_all();
+    guard.wait_resolved().await.unwrap();
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
 }
 
 /// To be cut off with a server is to be cut off: whoever waits for a connection waits for one that is of use, and is not refused.
 #[tokio::test(start_paused = true)]
 async fn with_a_read_only_server_whoever_writes_waits_for_another() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     let (free, queued) = (
         InterProcessMutex::new(&client, "/locks/free").unwrap(),
         super::mutex(&client),
     );
-    wire.pretend_read_only(true);
-    wire.cut();
+    wire.emulate_read_only(true);
+    wire.disconnect_all();
     let cut_off = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
-    until_state(&client, cut_off).await;
+    wait_state(&client, cut_off).await;
     let back = async {
         tokio::time::sleep(TIMEOUT / 2).await;
         assert!(cut_off(&client.state()));
-        wire.pretend_read_only(false);
-        wire.cut();
+        wire.emulate_read_only(false);
+        wire.disconnect_all();
     };
     let both = async {
         let (released, acquired) = tokio::join!(guard.release(), queued.acquire());
@@ -244,7 +244,7 @@ async fn with_a_read_only_server_whoever_writes_waits_for_another() {
 /// Whoever closes the client ends the work before the server can give the lock away.
 #[tokio::test(start_paused = true)]
 async fn work_ends_before_the_close_of_its_client_is_known() {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let (wire, client, guard) = holder(&server).await;
     wire.latency(Duration::from_millis(300));
     let closing = async {
@@ -271,7 +271,7 @@ impl Drop for Shift {
 
 /// Three take turns for an hour while their networks come and go; returns for how long two were at work.
 async fn overlap(when: StopWhen, seed: u64) -> Duration {
-    let server = Simulated::start(TICK);
+    let server = SimulatedServer::start(TICK);
     let shifts = Shifts::default();
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..3 {
@@ -282,9 +282,9 @@ async fn overlap(when: StopWhen, seed: u64) -> Duration {
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(random.u64(..20_000))).await;
-                wire.silence(true);
+                wire.blackhole(true);
                 tokio::time::sleep(Duration::from_millis(random.u64(..20_000))).await;
-                wire.silence(false);
+                wire.blackhole(false);
             }
         });
         let shifts = Arc::clone(&shifts);
@@ -300,7 +300,7 @@ async fn overlap(when: StopWhen, seed: u64) -> Duration {
             }
         });
     }
-    tokio::time::sleep(crate::storm::run_time()).await;
+    tokio::time::sleep(crate::mutex_chaos::run_time()).await;
     tasks.shutdown().await;
     let mut shifts = std::mem::take(&mut *shifts.lock().unwrap());
     assert!(
@@ -322,7 +322,7 @@ async fn overlap(when: StopWhen, seed: u64) -> Duration {
 async fn two_are_never_at_work_unless_they_ask_for_it() {
     let seed = super::seed();
     assert_eq!(
-        overlap(StopWhen::Unsafe, seed).await,
+        overlap(StopWhen::MayHaveExpired, seed).await,
         Duration::ZERO,
         "seed {seed}"
     );

@@ -2,7 +2,7 @@
 //!
 //! It asks four-letter words, without a session: a server that has no quorum answers, too.
 
-mod measure;
+mod stats;
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -12,16 +12,16 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use zk_client::Host;
 
-use super::word::{ANSWER, ask};
-use crate::arguments::duration;
+use super::four_letter_word::{REPLY_TIMEOUT, send_four_letter_word};
+use crate::arguments::parse_duration;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::answer::{Busy, Load, ServerLoad};
+use crate::output::view::{ConnectionLoad, Load, ServerLoad};
 use crate::session::Session;
-use measure::{Connection, Measures};
+use stats::{ConnectionStats, ServerStats};
 
 /// How many connections are shown.
-const BUSIEST: usize = 10;
+const MAX_CONNECTIONS_SHOWN: usize = 10;
 
 /// Show requests, latency, sessions and watches of each server, and the busiest connections
 ///
@@ -34,7 +34,7 @@ const BUSIEST: usize = 10;
 #[command(verbatim_doc_comment, after_help = "Example: zk top --every 5s")]
 pub(crate) struct Top {
     /// How long an interval is
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "2s")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2s")]
     every: Duration,
     /// End after so many intervals
     #[arg(long, value_name = "NUMBER")]
@@ -48,37 +48,42 @@ impl Top {
                 "an interval takes some time; write --every 1s",
             ));
         }
-        let done = tokio::select! {
-            done = self.show(session, output) => done,
+        let result = tokio::select! {
+            result = self.refresh_loop(session, output) => result,
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
-        output.leave()?;
-        done
+        output.finish_refresh()?;
+        result
     }
 
-    async fn show(&self, session: &Session, output: &mut Output) -> Result<(), Failure> {
+    async fn refresh_loop(&self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let hosts = session.hosts()?;
-        let mut intervals = interval(self.every);
-        intervals.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut before = Vec::new();
-        let mut left = self.count;
-        let mut has_answer = false;
-        while left != Some(0) {
-            intervals.tick().await;
+        let mut ticker = interval(self.every);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut previous = Vec::new();
+        let mut remaining = self.count;
+        let mut has_reply = false;
+        while remaining != Some(0) {
+            ticker.tick().await;
             // A server that does not answer must not keep the others from being seen.
-            let patience = self.every.clamp(Duration::from_secs(1), ANSWER);
-            let now = join_all(hosts.iter().map(|host| Seen::at(session, host, patience))).await;
+            let reply_timeout = self.every.clamp(Duration::from_secs(1), REPLY_TIMEOUT);
+            let current = join_all(
+                hosts
+                    .iter()
+                    .map(|host| Sample::collect(session, host, reply_timeout)),
+            )
+            .await;
             // Rates need two moments. People want to see the rest at once.
-            if !before.is_empty() || output.is_refreshed() {
-                output.refresh(&load(&before, &now))?;
+            if !previous.is_empty() || output.can_refresh_in_place() {
+                output.refresh(&compute_load(&previous, &current))?;
             }
-            if !before.is_empty() {
-                left = left.map(|left| left - 1);
+            if !previous.is_empty() {
+                remaining = remaining.map(|remaining| remaining - 1);
             }
-            has_answer |= now.iter().any(|seen| seen.error.is_none());
-            before = now;
+            has_reply |= current.iter().any(|sample| sample.error.is_none());
+            previous = current;
         }
-        match has_answer {
+        match has_reply {
             true => Ok(()),
             false => Err(Failure::unreachable("no server answers")),
         }
@@ -86,118 +91,123 @@ impl Top {
 }
 
 /// What a server said.
-struct Seen {
+struct Sample {
     server: String,
-    when: Instant,
-    measures: Measures,
-    connections: Vec<Connection>,
-    refused: Vec<&'static str>,
+    taken_at: Instant,
+    stats: ServerStats,
+    connections: Vec<ConnectionStats>,
+    refused_words: Vec<&'static str>,
     /// Why it did not answer.
     error: Option<io::Error>,
 }
 
-impl Seen {
-    async fn at(session: &Session, host: &Host, patience: Duration) -> Self {
-        let mut seen = Self {
+impl Sample {
+    async fn collect(session: &Session, host: &Host, reply_timeout: Duration) -> Self {
+        let mut sample = Self {
             server: host.to_string(),
-            when: Instant::now(),
-            measures: Measures::default(),
+            taken_at: Instant::now(),
+            stats: ServerStats::default(),
             connections: Vec::new(),
-            refused: Vec::new(),
+            refused_words: Vec::new(),
             error: None,
         };
-        let asked = timeout(patience, seen.ask(session, host)).await;
-        if let Err(error) = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            seen.error = Some(error);
+        let result = timeout(reply_timeout, sample.query(session, host)).await;
+        if let Err(error) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            sample.error = Some(error);
         }
-        seen
+        sample
     }
 
-    async fn ask(&mut self, session: &Session, host: &Host) -> io::Result<()> {
-        if let Some(answer) = self.word(session, host, "mntr").await? {
-            self.measures = Measures::of_mntr(&answer);
-        } else if let Some(answer) = self.word(session, host, "srvr").await? {
-            self.measures = Measures::of_srvr(&answer);
+    async fn query(&mut self, session: &Session, host: &Host) -> io::Result<()> {
+        if let Some(reply) = self.query_word(session, host, "mntr").await? {
+            self.stats = ServerStats::from_mntr(&reply);
+        } else if let Some(reply) = self.query_word(session, host, "srvr").await? {
+            self.stats = ServerStats::from_srvr(&reply);
         }
-        self.when = Instant::now();
-        if let Some(answer) = self.word(session, host, "cons").await? {
-            self.connections = Connection::all_of_cons(&answer);
+        self.taken_at = Instant::now();
+        if let Some(reply) = self.query_word(session, host, "cons").await? {
+            self.connections = ConnectionStats::from_cons(&reply);
         }
         Ok(())
     }
 
     /// Nothing if the server is not allowed to answer.
-    async fn word(
+    async fn query_word(
         &mut self,
         session: &Session,
         host: &Host,
         word: &'static str,
     ) -> io::Result<Option<String>> {
-        let answer = ask(session, host, word).await?;
-        if answer.is_none() {
-            self.refused.push(word);
+        let reply = send_four_letter_word(session, host, word).await?;
+        if reply.is_none() {
+            self.refused_words.push(word);
         }
-        Ok(answer.map(|answer| String::from_utf8_lossy(&answer).into_owned()))
+        Ok(reply.map(|reply| String::from_utf8_lossy(&reply).into_owned()))
     }
 }
 
-/// What has happened since `before`, which may be empty.
-fn load(before: &[Seen], now: &[Seen]) -> Load {
+/// What has happened since `previous`, which may be empty.
+fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
     let (mut servers, mut busiest) = (Vec::new(), Vec::new());
-    for (at, seen) in now.iter().enumerate() {
+    for (index, sample) in current.iter().enumerate() {
         // One that was down has counted from its start.
-        let before = before.get(at).filter(|before| before.error.is_none());
-        let seconds = before.map(|before| (seen.when - before.when).as_secs_f64());
-        let measures = &seen.measures;
-        let since = before.and_then(|before| before.measures.received);
+        let previous = previous
+            .get(index)
+            .filter(|previous| previous.error.is_none());
+        let seconds = previous.map(|previous| (sample.taken_at - previous.taken_at).as_secs_f64());
+        let stats = &sample.stats;
+        let previous_received = previous.and_then(|previous| previous.stats.received);
         servers.push(ServerLoad {
-            server: seen.server.clone(),
-            error: seen.error.as_ref().map(ToString::to_string),
-            role: measures.role.clone(),
-            requests: rate(measures.received, since, seconds),
-            average_latency: measures.average_latency,
-            max_latency: measures.max_latency,
-            outstanding: measures.outstanding,
-            connections: measures.connections,
-            sessions: measures.sessions,
-            watches: measures.watches,
-            nodes: measures.nodes,
-            refused: seen.refused.clone(),
+            server: sample.server.clone(),
+            error: sample.error.as_ref().map(ToString::to_string),
+            role: stats.role.clone(),
+            requests_per_second: rate(stats.received, previous_received, seconds),
+            average_latency_ms: stats.average_latency,
+            max_latency_ms: stats.max_latency,
+            outstanding: stats.outstanding,
+            connections: stats.connections,
+            sessions: stats.sessions,
+            watches: stats.watches,
+            nodes: stats.nodes,
+            refused_words: sample.refused_words.clone(),
         });
-        busiest.extend(seen.connections.iter().map(|connection| {
-            let is_same = |other: &&Connection| {
+        busiest.extend(sample.connections.iter().map(|connection| {
+            let is_same = |other: &&ConnectionStats| {
                 (&other.client, &other.session) == (&connection.client, &connection.session)
             };
-            let since = before.map(|before| {
-                let same = before.connections.iter().find(is_same);
+            let previous_received = previous.map(|previous| {
+                let same = previous.connections.iter().find(is_same);
                 // A new one has sent all of its requests since.
                 same.map_or(0, |same| same.received)
             });
-            Busy {
+            ConnectionLoad {
                 client: connection.client.clone(),
-                server: seen.server.clone(),
+                server: sample.server.clone(),
                 session: connection.session.clone(),
-                requests: rate(Some(connection.received), since, seconds),
+                requests_per_second: rate(Some(connection.received), previous_received, seconds),
                 last_operation: connection.last_operation.clone(),
-                average_latency: connection.average_latency,
+                average_latency_ms: connection.average_latency,
             }
         }));
     }
-    busiest.sort_by(|one, other| {
-        let (one, other) = (one.requests.unwrap_or(0.0), other.requests.unwrap_or(0.0));
-        other.total_cmp(&one)
+    busiest.sort_by(|left, right| {
+        let (left, right) = (
+            left.requests_per_second.unwrap_or(0.0),
+            right.requests_per_second.unwrap_or(0.0),
+        );
+        right.total_cmp(&left)
     });
-    busiest.truncate(BUSIEST);
+    busiest.truncate(MAX_CONNECTIONS_SHOWN);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     Load {
-        time: now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(i64::MAX)),
+        time_ms: now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(i64::MAX)),
         servers,
         busiest,
     }
 }
 
 /// Per second. Nobody knows it if the counter began anew.
-fn rate(now: Option<u64>, before: Option<u64>, seconds: Option<f64>) -> Option<f64> {
-    let grown = now?.checked_sub(before?)?;
-    Some(grown as f64 / seconds.filter(|seconds| *seconds > 0.0)?)
+fn rate(current: Option<u64>, previous: Option<u64>, seconds: Option<f64>) -> Option<f64> {
+    let delta = current?.checked_sub(previous?)?;
+    Some(delta as f64 / seconds.filter(|seconds| *seconds > 0.0)?)
 }

@@ -1,10 +1,10 @@
 //! `cp`: an export and an import, without a file between them.
 
-use super::overlap::{Place, refuse};
+use super::overlap::{Location, check_no_overlap};
 use super::progress::Progress;
 use super::writer::Writer;
-use super::{count, read};
-use crate::command::others::Others;
+use super::{count_nodes, read_records};
+use crate::command::target_ensemble::TargetEnsemble;
 use crate::command::walk::Walk;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -33,7 +33,7 @@ pub(crate) struct Copy {
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
     #[command(flatten)]
-    others: Others,
+    others: TargetEnsemble,
     /// Give nodes that exist the data and the access lists of those that are copied
     #[arg(long)]
     overwrite: bool,
@@ -41,59 +41,65 @@ pub(crate) struct Copy {
 
 impl Copy {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let others = self.others.session(session)?;
-        let done = self.copy(session, others.as_ref(), output).await;
-        if let Some(others) = others {
-            others.close().await;
+        let target_session = self.others.session(session)?;
+        let result = self.copy(session, target_session.as_ref(), output).await;
+        if let Some(target_session) = target_session {
+            target_session.close().await;
         }
-        done
+        result
     }
 
     async fn copy(
         &self,
         session: &Session,
-        others: Option<&Session>,
+        target_session: Option<&Session>,
         output: &mut Output,
     ) -> Result<(), Failure> {
         let (client, from) = (session.client()?, self.from.as_str());
         let to = self.to.as_deref().unwrap_or(from);
         if to != "/" && to.ends_with('/') {
             // The shell's cp would put it below. That would replace the data of the node above here.
-            let text = "the second path is that of the copy itself, and does not end with /";
-            return Err(Failure::usage(format!("{to}: {text}")));
+            let message = "the second path is that of the copy itself, and does not end with /";
+            return Err(Failure::usage(format!("{to}: {message}")));
         }
-        let target = others.unwrap_or(session);
+        let target = target_session.unwrap_or(session);
         let mut writer = Writer::new(target.client()?, to, self.overwrite);
-        let (source, place) = (Place::new(session, from)?, Place::new(target, to)?);
-        let refused = refuse(&source, &place, self.recursive, others.is_some()).await;
-        refused.map_err(|failure| failure.and(writer.copied.so_far()))?;
-        let (total, levels) = match self.recursive {
-            true => (count(client, from).await, None),
+        let (source, destination) = (Location::new(session, from)?, Location::new(target, to)?);
+        let checked = check_no_overlap(
+            &source,
+            &destination,
+            self.recursive,
+            target_session.is_some(),
+        )
+        .await;
+        checked.map_err(|failure| failure.with_note(writer.summary.progress_note()))?;
+        let (total, max_depth) = match self.recursive {
+            true => (count_nodes(client, from).await, None),
             false => (Some(1), Some(0)),
         };
-        let progress = Progress::of_nodes(total, output.quiet, false);
-        let mut walk = Walk::of(client, from).levels(levels);
-        walk = walk.without_own(session.chroot()?.as_deref());
+        let progress = Progress::new(total, output.quiet, false);
+        let mut walk = Walk::new(client, from).max_depth(max_depth);
+        walk = walk.skip_system_nodes(session.chroot()?.as_deref());
         loop {
-            let read = async {
-                let nodes = walk.batch().await?;
-                let records = read(client, from, &nodes).await?;
+            let batch = async {
+                let nodes = walk.next_batch().await?;
+                let records = read_records(client, from, &nodes).await?;
                 Ok((nodes.len(), records))
             };
-            let read = read.await;
-            let (nodes, records) =
-                read.map_err(|failure: Failure| failure.and(writer.copied.so_far()))?;
+            let batch = batch.await;
+            let (nodes, records) = batch
+                .map_err(|failure: Failure| failure.with_note(writer.summary.progress_note()))?;
             if nodes == 0 {
                 break;
             }
             let written = writer.write(records.into_iter().flatten().collect()).await;
-            written.map_err(|failure| match others {
-                Some(others) => failure.on_others(others),
+            written.map_err(|failure| match target_session {
+                Some(target_session) => failure.for_target(target_session),
                 None => failure,
             })?;
             progress.add(nodes);
         }
         drop(progress);
-        Ok(output.print(&writer.copied)?)
+        Ok(output.print(&writer.summary)?)
     }
 }

@@ -9,11 +9,11 @@ use clap::Args;
 use tempfile::NamedTempFile;
 
 use super::progress::Progress;
-use super::{Record, count, read};
+use super::{Record, count_nodes, read_records};
 use crate::command::walk::Walk;
-use crate::failure::{BY_SIGNAL, Failure};
+use crate::failure::{EXIT_SIGNAL_BASE, Failure};
 use crate::hold::Signals;
-use crate::input::STANDARD;
+use crate::input::STDIO_PATH;
 use crate::output::Output;
 use crate::session::Session;
 
@@ -27,14 +27,14 @@ pub(crate) struct Export {
     /// The node
     path: String,
     /// Where to write, once all is there; - is standard output
-    #[arg(default_value = STANDARD)]
+    #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
 }
 
 impl Export {
     /// Not to standard output.
     pub(in crate::command) fn writes_file(&self) -> bool {
-        self.file != Path::new(STANDARD)
+        self.file != Path::new(STDIO_PATH)
     }
 
     pub(crate) async fn run(self, session: &Session, output: &Output) -> Result<(), Failure> {
@@ -42,85 +42,85 @@ impl Export {
             return self.write(session, output).await;
         }
         // What is there of a file is deleted, also if the user has enough.
-        let mut signals = Signals::handle(&[])?;
+        let mut signals = Signals::install(&[])?;
         tokio::select! {
             biased;
-            signal = signals.end() => {
-                let text = format!("{signal} came before all was there; {} is as it was", self.file.display());
-                Err(Failure::with_status(BY_SIGNAL + signal as u8, text))
+            signal = signals.wait_for_shutdown() => {
+                let message = format!("{signal} came before all was there; {} is as it was", self.file.display());
+                Err(Failure::with_status(EXIT_SIGNAL_BASE + signal as u8, message))
             }
-            done = self.write(session, output) => done,
+            result = self.write(session, output) => result,
         }
     }
 
     async fn write(&self, session: &Session, output: &Output) -> Result<(), Failure> {
-        let (client, top) = (session.client()?, self.path.as_str());
-        let mut target = Target::open(&self.file)?;
-        let prints = matches!(target, Target::Standard);
-        let progress = Progress::of_nodes(count(client, top).await, output.quiet, prints);
-        let mut walk = Walk::of(client, top).without_own(session.chroot()?.as_deref());
+        let (client, root) = (session.client()?, self.path.as_str());
+        let mut destination = Destination::open(&self.file)?;
+        let writes_stdout = matches!(destination, Destination::Stdout);
+        let progress = Progress::new(count_nodes(client, root).await, output.quiet, writes_stdout);
+        let mut walk = Walk::new(client, root).skip_system_nodes(session.chroot()?.as_deref());
         loop {
-            let nodes = walk.batch().await?;
+            let nodes = walk.next_batch().await?;
             if nodes.is_empty() {
                 break;
             }
-            let records = read(client, top, &nodes).await?;
-            let lines = records.iter().flatten().map(Record::line).collect();
-            target = target.write(lines).await?;
+            let records = read_records(client, root, &nodes).await?;
+            let lines = records.iter().flatten().map(Record::to_line).collect();
+            destination = destination.write(lines).await?;
             progress.add(nodes.len());
         }
-        target.finish()
+        destination.finish()
     }
 }
 
 /// Where an export goes.
-enum Target {
-    Standard,
+enum Destination {
+    Stdout,
     /// What is no file that another one could replace: a device, a pipe, or what the shell has opened.
     Stream(File),
     /// A file that has another name until it is whole: what was there before is not lost to half of something new. Dropping it deletes it.
     File {
-        partly: NamedTempFile,
-        name: PathBuf,
+        temp: NamedTempFile,
+        path: PathBuf,
     },
 }
 
-impl Target {
+impl Destination {
     fn open(file: &Path) -> Result<Self, Failure> {
-        if file == Path::new(STANDARD) {
-            return Ok(Self::Standard);
+        if file == Path::new(STDIO_PATH) {
+            return Ok(Self::Stdout);
         }
-        let before = std::fs::metadata(file).ok();
-        let is_file = before.as_ref().is_none_or(Metadata::is_file);
+        let existing = std::fs::metadata(file).ok();
+        let is_file = existing.as_ref().is_none_or(Metadata::is_file);
         if !is_file || file.starts_with("/dev") || file.starts_with("/proc") {
             let stream = File::options().append(true).open(file);
             return Ok(Self::Stream(
-                stream.map_err(|error| unwritable(file, &error))?,
+                stream.map_err(|error| write_failure(file, &error))?,
             ));
         }
         // A link stays, and leads to the new file.
-        let name = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-        let folder = name.parent().filter(|folder| *folder != Path::new(""));
+        let path = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+        let dir = path.parent().filter(|dir| *dir != Path::new(""));
         // Its name is one that nothing else has: neither a file of the user nor another export. It holds data and password hashes, so
         // it is private even if the file that it replaces was not.
-        let partly = tempfile::Builder::new()
+        let temp = tempfile::Builder::new()
             .prefix("zk-export-")
             .permissions(Permissions::from_mode(0o600))
-            .tempfile_in(folder.unwrap_or_else(|| Path::new(".")))
-            .map_err(|error| unwritable(&name, &error))?;
-        Ok(Self::File { partly, name })
+            .tempfile_in(dir.unwrap_or_else(|| Path::new(".")))
+            .map_err(|error| write_failure(&path, &error))?;
+        Ok(Self::File { temp, path })
     }
 
     /// While the session goes on: whoever reads the other end may take his time.
     async fn write(mut self, lines: String) -> Result<Self, Failure> {
         let written = tokio::task::spawn_blocking(move || {
             let written = match &mut self {
-                Self::Standard => {
+                Self::Stdout => {
                     let mut out = io::stdout().lock();
                     out.write_all(lines.as_bytes()).and_then(|()| out.flush())
                 }
                 Self::Stream(file) => file.write_all(lines.as_bytes()),
-                Self::File { partly, .. } => partly.write_all(lines.as_bytes()),
+                Self::File { temp, .. } => temp.write_all(lines.as_bytes()),
             };
             written.map(|()| self)
         });
@@ -128,17 +128,17 @@ impl Target {
     }
 
     fn finish(self) -> Result<(), Failure> {
-        let Self::File { partly, name } = self else {
+        let Self::File { temp, path } = self else {
             return Ok(());
         };
-        let synced = partly.as_file().sync_all();
-        let persisted = synced.and_then(|()| Ok(partly.persist(&name)?));
-        persisted.map_err(|error| unwritable(&name, &error))?;
+        let synced = temp.as_file().sync_all();
+        let persisted = synced.and_then(|()| Ok(temp.persist(&path)?));
+        persisted.map_err(|error| write_failure(&path, &error))?;
         Ok(())
     }
 }
 
-fn unwritable(file: &Path, error: &io::Error) -> Failure {
+fn write_failure(file: &Path, error: &io::Error) -> Failure {
     let file = file.display();
     Failure::new(format!(
         "{file} cannot be written: {error}; name another file"

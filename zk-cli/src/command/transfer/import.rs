@@ -8,7 +8,7 @@ use super::progress::Progress;
 use super::record::Record;
 use super::writer::Writer;
 use crate::failure::Failure;
-use crate::input::{Lines, STANDARD};
+use crate::input::{LineReader, STDIO_PATH};
 use crate::output::Output;
 use crate::session::Session;
 
@@ -27,7 +27,7 @@ pub(crate) struct Import {
     /// Where the node that was exported is to be
     path: String,
     /// What to read; - is standard input
-    #[arg(default_value = STANDARD)]
+    #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
     /// Give nodes that exist the data and the access list of the file
     #[arg(long)]
@@ -35,37 +35,38 @@ pub(crate) struct Import {
 }
 
 impl Import {
-    pub(in crate::command) fn reads_input(&self) -> bool {
-        self.file == Path::new(STANDARD)
+    pub(in crate::command) fn reads_stdin(&self) -> bool {
+        self.file == Path::new(STDIO_PATH)
     }
 
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let mut lines = Lines::of(Some(self.file))?;
-        let progress = Progress::of_nodes(None, output.quiet, false);
+        let mut lines = LineReader::open(Some(self.file))?;
+        let progress = Progress::new(None, output.quiet, false);
         let mut writer = Writer::new(session.client()?, &self.path, self.overwrite);
-        let mut before = 0;
+        let mut lines_read = 0;
         loop {
-            let batch = lines.next().await;
-            let batch = batch.map_err(|failure| failure.and(writer.copied.so_far()))?;
+            let batch = lines.next_batch().await;
+            let batch =
+                batch.map_err(|failure| failure.with_note(writer.summary.progress_note()))?;
             if batch.is_empty() {
                 break;
             }
             let mut records = Vec::new();
-            for (at, line) in batch.iter().enumerate() {
+            for (index, line) in batch.iter().enumerate() {
                 if line.trim_ascii().is_empty() {
                     continue;
                 }
-                records.push(Record::read(line).map_err(|why| {
-                    let number = before + at + 1;
-                    let text = format!("line {number} is no node of an export: {why}");
-                    Failure::new(text).and(writer.copied.so_far())
+                records.push(Record::parse(line).map_err(|reason| {
+                    let number = lines_read + index + 1;
+                    let message = format!("line {number} is no node of an export: {reason}");
+                    Failure::new(message).with_note(writer.summary.progress_note())
                 })?);
             }
             writer.write(records).await?;
-            before += batch.len();
+            lines_read += batch.len();
             progress.add(batch.len());
         }
         drop(progress);
-        Ok(output.print(&writer.copied)?)
+        Ok(output.print(&writer.summary)?)
     }
 }

@@ -21,25 +21,25 @@ pub(crate) use export::Export;
 pub(crate) use import::Import;
 pub(super) use record::Record;
 
-/// Nodes below `top` with their data and access lists; nothing for those that are gone. A node whose access list is hidden is a failure:
+/// Nodes below `root` with their data and access lists; nothing for those that are gone. A node whose access list is hidden is a failure:
 /// nobody could tell what it says, or use a copy.
-pub(super) async fn read(
+pub(super) async fn read_records(
     client: &Client,
-    top: &str,
+    root: &str,
     nodes: impl IntoIterator<Item = &Node>,
 ) -> Result<Vec<Option<Record>>, Failure> {
-    let read = nodes.into_iter().map(|node| async {
+    let reads = nodes.into_iter().map(|node| async {
         let (data, acl) = (client.get_data(&node.path), client.get_acl(&node.path));
         match tokio::try_join!(data.send(), acl.send()) {
             Ok((_, acl)) if acl.acl.iter().any(is_masked) => {
-                let text = format!(
+                let message = format!(
                     "{}: the server hides who may use the node; name a user with --auth who may change its access list",
                     node.path
                 );
-                Err(Failure::new(text))
+                Err(Failure::new(message))
             }
             Ok((data, acl)) => Ok(Some(Record {
-                path: below(top, &node.path).to_owned(),
+                path: relative_path(root, &node.path).to_owned(),
                 data: data.data,
                 acl: acl.acl,
                 is_ephemeral: node.is_ephemeral(),
@@ -48,7 +48,7 @@ pub(super) async fn read(
             Err(error) => Err(error.into()),
         }
     });
-    join_all(read).await.into_iter().collect()
+    join_all(reads).await.into_iter().collect()
 }
 
 /// Servers show the hash of a password only to those who may change the access list.
@@ -57,24 +57,26 @@ fn is_masked(entry: &Acl) -> bool {
 }
 
 /// How many nodes are there, with the topmost one. A server before 3.6 does not know.
-async fn count(client: &Client, top: &str) -> Option<u64> {
-    let below = client.get_all_children_number(top).await.ok()?;
-    u64::try_from(below).ok().map(|below| below + 1)
+async fn count_nodes(client: &Client, root: &str) -> Option<u64> {
+    let descendants = client.get_all_children_number(root).await.ok()?;
+    u64::try_from(descendants)
+        .ok()
+        .map(|descendants| descendants + 1)
 }
 
-/// The path of what is at `below` below `top`.
-pub(super) fn join(top: &str, below: &str) -> String {
-    match (top.trim_end_matches('/'), below) {
+/// The path of what is at `below` below `root`.
+pub(super) fn join_path(root: &str, relative: &str) -> String {
+    match (root.trim_end_matches('/'), relative) {
         ("", "") => "/".to_owned(),
-        (top, below) => format!("{top}{below}"),
+        (root, relative) => format!("{root}{relative}"),
     }
 }
 
-/// Where a node is below `top`: what [`join`] adds.
-pub(super) fn below<'a>(top: &str, path: &'a str) -> &'a str {
-    match path.strip_prefix(top.trim_end_matches('/')) {
+/// Where a node is below `root`: what [`join_path`] adds.
+pub(super) fn relative_path<'a>(root: &str, path: &'a str) -> &'a str {
+    match path.strip_prefix(root.trim_end_matches('/')) {
         Some("/") | None => "",
-        Some(below) => below,
+        Some(relative) => relative,
     }
 }
 
@@ -83,15 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_below_another_leads_back_to_it() {
-        for (top, path, expected) in [
+    fn relative_path_and_join_path_round_trip() {
+        for (root, path, expected) in [
             ("/", "/", ""),
             ("/", "/a/b", "/a/b"),
             ("/a", "/a", ""),
             ("/a", "/a/b", "/b"),
         ] {
-            assert_eq!(below(top, path), expected);
-            assert_eq!(join(top, expected), path);
+            assert_eq!(relative_path(root, path), expected);
+            assert_eq!(join_path(root, expected), path);
         }
     }
 }

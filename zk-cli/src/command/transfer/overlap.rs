@@ -4,58 +4,61 @@
 use futures_util::future::try_join;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Stat};
 
-use super::join;
+use super::join_path;
 use crate::failure::Failure;
 use crate::session::Session;
 
 /// The node of a session, and how it is called from the root of its ensemble.
-pub(super) struct Place<'a> {
+pub(super) struct Location<'a> {
     session: &'a Session,
     path: &'a str,
-    full: String,
+    full_path: String,
 }
 
-impl<'a> Place<'a> {
+impl<'a> Location<'a> {
     pub(super) fn new(session: &'a Session, path: &'a str) -> Result<Self, Failure> {
         let chroot = session.chroot()?.unwrap_or_default();
-        let full = join(&chroot, path.trim_end_matches('/'));
+        let full_path = join_path(&chroot, path.trim_end_matches('/'));
         Ok(Self {
             session,
             path,
-            full,
+            full_path,
         })
     }
 }
 
-/// Refuses to copy `from`, or all below it, too, to `to`. `others` says that this is on servers that are named apart.
-pub(super) async fn refuse(
-    from: &Place<'_>,
-    to: &Place<'_>,
+/// Refuses to copy `from`, or all below it, too, to `to`. `has_target_ensemble` says that this is on servers that are named apart.
+pub(super) async fn check_no_overlap(
+    from: &Location<'_>,
+    to: &Location<'_>,
     is_recursive: bool,
-    others: bool,
+    has_target_ensemble: bool,
 ) -> Result<(), Failure> {
-    let refused = |text: &str| {
-        let text = format!("{}: {text}; name another place", to.path);
-        Err(Failure::new(text))
+    let reject = |reason: &str| {
+        let message = format!("{}: {reason}; name another place", to.path);
+        Err(Failure::new(message))
     };
     // The node whose copy would take the place of the one that is copied.
-    let replaces = match (rest(&from.full, &to.full), rest(&to.full, &from.full)) {
+    let overwriting_node = match (
+        subpath(&from.full_path, &to.full_path),
+        subpath(&to.full_path, &from.full_path),
+    ) {
         (Some(""), _) => None,
         (Some(_), _) if is_recursive => None,
-        (_, Some(rest)) if is_recursive => Some(join(from.path, rest)),
+        (_, Some(rest)) if is_recursive => Some(join_path(from.path, rest)),
         _ => return Ok(()),
     };
-    if let Some(path) = &replaces
+    if let Some(path) = &overwriting_node
         && from.session.client()?.exists(path).await?.is_none()
     {
         return Ok(());
     }
-    if others && !is_same_ensemble(from, to).await? {
+    if has_target_ensemble && !is_same_ensemble(from, to).await? {
         return Ok(());
     }
-    match replaces {
-        None => refused("this is a part of what is copied"),
-        Some(path) => refused(&format!(
+    match overwriting_node {
+        None => reject("this is a part of what is copied"),
+        Some(path) => reject(&format!(
             "the copy of {path} would replace {}, which is copied",
             from.path
         )),
@@ -63,47 +66,55 @@ pub(super) async fn refuse(
 }
 
 /// What leads from one node down to another: nothing if they are the same, else with a slash first.
-fn rest<'a>(top: &str, path: &'a str) -> Option<&'a str> {
-    let rest = path.strip_prefix(top.trim_end_matches('/'))?;
+fn subpath<'a>(root: &str, path: &'a str) -> Option<&'a str> {
+    let rest = path.strip_prefix(root.trim_end_matches('/'))?;
     match rest {
         "/" => Some(""),
         rest => (rest.is_empty() || rest.starts_with('/')).then_some(rest),
     }
 }
 
-async fn is_same_ensemble(from: &Place<'_>, to: &Place<'_>) -> Result<bool, Failure> {
-    let there = |error: Error| Failure::from(error).on_others(to.session);
-    let (source, target) = (from.session.client_at_root()?, to.session.client_at_root()?);
+async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool, Failure> {
+    let target_failure = |error: Error| Failure::from(error).for_target(to.session);
+    let (source, target) = (from.session.root_client()?, to.session.root_client()?);
     // A server that lags behind would not know the node yet.
-    target.sync("/").await.map_err(there)?;
-    let (one, other) = (source.exists(&from.full), target.exists(&from.full));
-    if let Ok((one, other)) = try_join(one.into_future(), other.into_future()).await
-        && one.as_ref().map(birth) != other.as_ref().map(birth)
+    target.sync("/").await.map_err(target_failure)?;
+    let (on_source, on_target) = (
+        source.exists(&from.full_path),
+        target.exists(&from.full_path),
+    );
+    if let Ok((on_source, on_target)) =
+        try_join(on_source.into_future(), on_target.into_future()).await
+        && on_source.as_ref().map(creation_id) != on_target.as_ref().map(creation_id)
     {
         return Ok(false);
     }
     // Nodes of one transaction have that in common, and so have those of an ensemble that began as a copy of the other one's files. Only
     // a new node tells for sure.
-    let marker = marker(target, &to.full).await.map_err(|error| {
-        there(error).and("a node there for a moment is to tell whether these are the same servers")
-    })?;
-    let seen = sees(source, &marker).await;
-    target.delete(&marker).await.map_err(there)?;
-    Ok(seen?)
+    let marker = create_marker(target, &to.full_path)
+        .await
+        .map_err(|error| {
+            target_failure(error).with_note(
+                "a node there for a moment is to tell whether these are the same servers",
+            )
+        })?;
+    let is_visible = exists_after_sync(source, &marker).await;
+    target.delete(&marker).await.map_err(target_failure)?;
+    Ok(is_visible?)
 }
 
 /// When a node was created, which never changes.
-fn birth(stat: &Stat) -> (i64, i64) {
+fn creation_id(stat: &Stat) -> (i64, i64) {
     (stat.czxid.0, stat.ctime)
 }
 
 /// Creates an ephemeral node that no other ensemble has, as far up as the user may, and returns its path.
-async fn marker(client: &Client, path: &str) -> Result<String, Error> {
+async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
     let ends = path.match_indices('/').skip(1).map(|(end, _)| end);
-    let mut below = ends.chain([path.len()]).map(|end| &path[..end]);
-    let (mut place, mut refused) = ("/", None);
+    let mut ancestors = ends.chain([path.len()]).map(|end| &path[..end]);
+    let (mut parent, mut no_auth_error) = ("/", None);
     loop {
-        let marker = join(place, "/zk-cp");
+        let marker = join_path(parent, "/zk-cp");
         // Such a name has a part that nobody else has.
         let create = client.create(&marker, "").mode(CreateMode::Ephemeral);
         let error = match create.protected().await {
@@ -111,17 +122,19 @@ async fn marker(client: &Client, path: &str) -> Result<String, Error> {
             Err(error) => error,
         };
         if error.code() != Some(ErrorCode::NO_AUTH) {
-            return Err(refused.filter(|_| error.is_no_node()).unwrap_or(error));
+            return Err(no_auth_error
+                .filter(|_| error.is_no_node())
+                .unwrap_or(error));
         }
-        match below.next() {
-            Some(next) => place = next,
+        match ancestors.next() {
+            Some(next) => parent = next,
             None => return Err(error),
         }
-        refused = Some(error);
+        no_auth_error = Some(error);
     }
 }
 
-async fn sees(client: &Client, path: &str) -> Result<bool, Error> {
+async fn exists_after_sync(client: &Client, path: &str) -> Result<bool, Error> {
     match client.sync("/").await {
         // It is cut off from the others, and the user has allowed that: no copy reaches it.
         Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => return Ok(false),
@@ -135,8 +148,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_only_begins_in_the_same_way_is_another_place() {
-        for (top, path, expected) in [
+    fn subpath_matches_whole_segments_only() {
+        for (root, path, expected) in [
             ("/", "/", Some("")),
             ("/", "/a", Some("/a")),
             ("/a", "/a", Some("")),
@@ -144,7 +157,7 @@ mod tests {
             ("/a", "/ab", None),
             ("/a/b", "/a", None),
         ] {
-            assert_eq!(rest(top, path), expected, "{top} {path}");
+            assert_eq!(subpath(root, path), expected, "{root} {path}");
         }
     }
 }

@@ -8,10 +8,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 pub(super) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Nothing is shown where nobody looks, or where it would stand between the lines that `prints` says there are.
-    pub(super) fn of_nodes(total: Option<u64>, quiet: bool, prints: bool) -> Self {
-        let is_between = prints && io::stdout().is_terminal();
-        let bar = if quiet || !io::stderr().is_terminal() || is_between {
+    /// Nothing is shown where nobody looks, or where it would stand between the lines that `writes_stdout` says there are.
+    pub(super) fn new(total: Option<u64>, quiet: bool, writes_stdout: bool) -> Self {
+        let would_interleave = writes_stdout && io::stdout().is_terminal();
+        let bar = if quiet || !io::stderr().is_terminal() || would_interleave {
             ProgressBar::hidden()
         } else if let Some(total) = total {
             let style = ProgressStyle::with_template("{bar:40} {pos} of {len} nodes, {eta} left");

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use zk_client::{Acl, Id};
 
-use crate::output::answer::{acl_json, with_bytes};
-use crate::permissions::read_letters;
+use crate::output::view::{acl_json, with_bytes};
+use crate::permissions::parse_perms;
 
 /// A node without what its server has counted.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,34 +21,34 @@ pub(in crate::command) struct Record {
 
 impl Record {
     /// With its end.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn to_line(&self) -> String {
         let record = json!({ "path": self.path, "acl": acl_json(&self.acl), "ephemeral": self.is_ephemeral });
         format!("{}\n", with_bytes(record, "data", &self.data))
     }
 
     /// Or why it is none.
-    pub(super) fn read(line: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(line: &[u8]) -> Result<Self, String> {
         let value: Value = serde_json::from_slice(line).map_err(|error| error.to_string())?;
-        let text = |value: &Value, name: &str| {
+        let string_field = |value: &Value, name: &str| {
             let text = value[name].as_str().map(str::to_owned);
             text.ok_or_else(|| format!("it has no text {name:?}"))
         };
-        let path = text(&value, "path")?;
+        let path = string_field(&value, "path")?;
         if !path.is_empty() && !path.starts_with('/') {
             return Err(format!("{path:?} is not below the node that was exported"));
         }
         let data = match &value["data_base64"] {
-            Value::Null => text(&value, "data")?.into(),
+            Value::Null => string_field(&value, "data")?.into(),
             _ => {
-                let data = STANDARD.decode(text(&value, "data_base64")?);
+                let data = STANDARD.decode(string_field(&value, "data_base64")?);
                 data.map_err(|error| format!("\"data_base64\": {error}"))?
                     .into()
             }
         };
         let acl = value["acl"].as_array().ok_or("it has no list \"acl\"")?;
         let acl = acl.iter().map(|entry| {
-            let perms = read_letters(&text(entry, "perms")?)?;
-            let id = Id::new(text(entry, "scheme")?, text(entry, "id")?);
+            let perms = parse_perms(&string_field(entry, "perms")?)?;
+            let id = Id::new(string_field(entry, "scheme")?, string_field(entry, "id")?);
             Ok(Acl { perms, id })
         });
         Ok(Self {
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_a_line_and_the_line_is_that_node() {
+    fn record_round_trips_through_json_line() {
         for (data, is_ephemeral) in [("on \"{\n", false), ("", true)] {
             let record = Record {
                 path: "/a/ü \"b\"".to_owned(),
@@ -85,9 +85,9 @@ mod tests {
                 ],
                 is_ephemeral,
             };
-            let line = record.line();
+            let line = record.to_line();
             assert_eq!(line.matches('\n').count(), 1);
-            assert_eq!(Record::read(line.as_bytes()), Ok(record));
+            assert_eq!(Record::parse(line.as_bytes()), Ok(record));
         }
         let binary = Record {
             path: String::new(),
@@ -96,16 +96,16 @@ mod tests {
             is_ephemeral: false,
         };
         assert_eq!(
-            binary.line(),
+            binary.to_line(),
             "{\"acl\":[{\"id\":\"anyone\",\"perms\":\"cdrwa\",\"scheme\":\"world\"}],\"data_base64\":\"/wA=\",\
              \"ephemeral\":false,\"path\":\"\"}\n"
         );
-        assert_eq!(Record::read(binary.line().as_bytes()), Ok(binary));
+        assert_eq!(Record::parse(binary.to_line().as_bytes()), Ok(binary));
     }
 
     #[test]
-    fn what_is_no_node_is_refused_with_the_reason() {
-        for (line, why) in [
+    fn invalid_record_is_rejected_with_reason() {
+        for (line, reason) in [
             ("", "EOF"),
             ("{}", "no text \"path\""),
             (r#"{"path":"a","data":"","acl":[]}"#, "not below"),
@@ -125,8 +125,8 @@ mod tests {
                 "no permission 'x'",
             ),
         ] {
-            let error = Record::read(line.as_bytes()).unwrap_err();
-            assert!(error.contains(why), "{line}: {error}");
+            let error = Record::parse(line.as_bytes()).unwrap_err();
+            assert!(error.contains(reason), "{line}: {error}");
         }
     }
 }

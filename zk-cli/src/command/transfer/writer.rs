@@ -4,39 +4,39 @@ use futures_util::future::join_all;
 use zk_client::{Acl, AclList, Client, Error, ErrorCode, Id, Outcome, Perms};
 
 use super::record::Record;
-use super::{is_masked, join};
+use super::{is_masked, join_path};
 use crate::failure::Failure;
-use crate::output::answer::Copied;
+use crate::output::view::CopySummary;
 
 /// What became of one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Became {
+enum WriteResult {
     Created,
     Unchanged,
     Overwritten,
     /// It exists, and stays as it is.
-    Refused(&'static str),
+    Conflict(&'static str),
 }
 
-const DIFFERS: &str =
+const CONFLICT_DIFFERS: &str =
     "the node exists with other data or another access list; --overwrite replaces them";
-const IS_HIDDEN: &str = "the node exists, and the server hides whether its access list is the same; \
+const CONFLICT_ACL_MASKED: &str = "the node exists, and the server hides whether its access list is the same; \
     name a user with --auth who may change that list";
-const IS_EPHEMERAL: &str = "the node exists and is ephemeral, so a copy would vanish with the session that it belongs to; \
+const CONFLICT_EPHEMERAL: &str = "the node exists and is ephemeral, so a copy would vanish with the session that it belongs to; \
     end that session, or name another place";
 
 /// Why one was not written.
-struct Unwritten {
+struct WriteError {
     error: Error,
     /// The node may have only some of what it was to have.
-    in_part: bool,
+    is_partial: bool,
 }
 
-impl From<Error> for Unwritten {
+impl From<Error> for WriteError {
     fn from(error: Error) -> Self {
         Self {
             error,
-            in_part: false,
+            is_partial: false,
         }
     }
 }
@@ -44,79 +44,80 @@ impl From<Error> for Unwritten {
 /// Where nodes are written, and what became of them so far.
 pub(super) struct Writer<'a> {
     client: &'a Client,
-    top: &'a str,
+    root: &'a str,
     overwrite: bool,
-    pub(super) copied: Copied,
+    pub(super) summary: CopySummary,
 }
 
 impl<'a> Writer<'a> {
     /// With `overwrite`, nodes that exist are given the data and the access lists that are written.
-    pub(super) fn new(client: &'a Client, top: &'a str, overwrite: bool) -> Self {
+    pub(super) fn new(client: &'a Client, root: &'a str, overwrite: bool) -> Self {
         Self {
             client,
-            top,
+            root,
             overwrite,
-            copied: Copied::at(top),
+            summary: CopySummary::new(root),
         }
     }
 
     /// Writes nodes, each of which comes before those below it. Ephemeral ones are left out. After a failure others of them may be written
     /// nevertheless: all are sent at the same time.
     pub(super) async fn write(&mut self, mut records: Vec<Record>) -> Result<(), Failure> {
-        let all = records.len();
+        let total = records.len();
         records.retain(|record| !record.is_ephemeral);
-        self.copied.ephemeral += all - records.len();
+        self.summary.ephemeral += total - records.len();
         // Sent in their order, so that a node comes before those below it.
         let writes = records.iter().map(|record| self.write_one(record));
-        let written = join_all(writes).await;
-        let mut failed = None;
-        for (record, mut written) in records.iter().zip(written) {
+        let results = join_all(writes).await;
+        let mut first_failure = None;
+        for (record, mut result) in records.iter().zip(results) {
             // A lost connection took it, or the one above it: now it is that one's turn.
-            if let Err(Unwritten { error, .. }) = &written
+            if let Err(WriteError { error, .. }) = &result
                 && (error.is_transient() || error.is_no_node())
-                && failed.is_none()
+                && first_failure.is_none()
             {
-                written = self.write_one(record).await;
+                result = self.write_one(record).await;
             }
-            let failure = match written {
-                Ok(Became::Created) => {
-                    self.copied.created += 1;
+            let failure = match result {
+                Ok(WriteResult::Created) => {
+                    self.summary.created += 1;
                     continue;
                 }
-                Ok(Became::Unchanged) => {
-                    self.copied.unchanged += 1;
+                Ok(WriteResult::Unchanged) => {
+                    self.summary.unchanged += 1;
                     continue;
                 }
-                Ok(Became::Overwritten) => {
-                    self.copied.overwritten += 1;
+                Ok(WriteResult::Overwritten) => {
+                    self.summary.overwritten += 1;
                     continue;
                 }
-                Ok(Became::Refused(why)) => {
-                    Failure::new(format!("{}: {why}", join(self.top, &record.path)))
+                Ok(WriteResult::Conflict(reason)) => {
+                    Failure::new(format!("{}: {reason}", join_path(self.root, &record.path)))
                 }
-                Err(Unwritten { error, in_part }) => {
-                    self.copied.is_unsure |= in_part || error.outcome() == Outcome::Unknown;
+                Err(WriteError { error, is_partial }) => {
+                    self.summary.may_have_written_more |=
+                        is_partial || error.outcome() == Outcome::Unknown;
                     let failure = Failure::from(error);
-                    match in_part {
-                        true => failure.and(format!(
+                    match is_partial {
+                        true => failure.with_note(format!(
                             "{} may be written in part, and hidden from its readers; the same command completes it",
-                            join(self.top, &record.path)
+                            join_path(self.root, &record.path)
                         )),
                         false => failure,
                     }
                 }
             };
-            failed.get_or_insert(failure);
+            first_failure.get_or_insert(failure);
         }
-        match failed {
-            Some(failure) => Err(failure.and(self.copied.so_far())),
+        match first_failure {
+            Some(failure) => Err(failure.with_note(self.summary.progress_note())),
             None => Ok(()),
         }
     }
 
     /// Can be repeated, whatever became of it.
-    async fn write_one(&self, record: &Record) -> Result<Became, Unwritten> {
-        let (client, path) = (self.client, join(self.top, &record.path));
+    async fn write_one(&self, record: &Record) -> Result<WriteResult, WriteError> {
+        let (client, path) = (self.client, join_path(self.root, &record.path));
         let create = client.create(&path, record.data.clone());
         let create = create.acl(record.acl.clone()).idempotent();
         let create = match record.path.is_empty() && path != "/" {
@@ -124,33 +125,34 @@ impl<'a> Writer<'a> {
             false => create,
         };
         match create.send().await {
-            Ok(_) => return Ok(Became::Created),
+            Ok(_) => return Ok(WriteResult::Created),
             Err(error) if error.is_node_exists() => {}
             Err(error) => return Err(error.into()),
         }
-        let (node, list) =
+        let (node, existing_acl) =
             tokio::join!(client.get_data(&path).send(), client.get_acl(&path).send());
-        let list = list?;
-        if list.stat.ephemeral_owner.0 != 0 {
-            return Ok(Became::Refused(IS_EPHEMERAL));
+        let existing_acl = existing_acl?;
+        if existing_acl.stat.ephemeral_owner.0 != 0 {
+            return Ok(WriteResult::Conflict(CONFLICT_EPHEMERAL));
         }
-        let has_data = match node {
+        let has_same_data = match node {
             Ok(node) => node.data == record.data,
             // Whoever may write may not be one who may read, above all where an earlier attempt was interrupted.
             Err(error) if self.overwrite && error.code() == Some(ErrorCode::NO_AUTH) => false,
             Err(error) => return Err(error.into()),
         };
-        if has_data && list.acl == record.acl {
-            return Ok(Became::Unchanged);
+        if has_same_data && existing_acl.acl == record.acl {
+            return Ok(WriteResult::Unchanged);
         }
-        if list.acl.iter().any(is_masked) && (has_data || self.overwrite) {
-            return Ok(Became::Refused(IS_HIDDEN));
+        if existing_acl.acl.iter().any(is_masked) && (has_same_data || self.overwrite) {
+            return Ok(WriteResult::Conflict(CONFLICT_ACL_MASKED));
         }
         if !self.overwrite {
-            return Ok(Became::Refused(DIFFERS));
+            return Ok(WriteResult::Conflict(CONFLICT_DIFFERS));
         }
-        self.replace(&path, record, has_data, list).await?;
-        Ok(Became::Overwritten)
+        self.replace(&path, record, has_same_data, existing_acl)
+            .await?;
+        Ok(WriteResult::Overwritten)
     }
 
     /// Gives a node the data and the list of `record`. No transaction can do both. So in between only those can read the node who may read
@@ -159,9 +161,9 @@ impl<'a> Writer<'a> {
         &self,
         path: &str,
         record: &Record,
-        has_data: bool,
+        has_same_data: bool,
         old: AclList,
-    ) -> Result<(), Unwritten> {
+    ) -> Result<(), WriteError> {
         let client = self.client;
         let set_data = || client.set_data(path, record.data.clone()).send();
         if old.acl == record.acl {
@@ -170,33 +172,34 @@ impl<'a> Writer<'a> {
         }
         let set_acl = |acl, version| client.set_acl(path, acl).version(version).send();
         let mut version = old.stat.aversion;
-        if !has_data {
+        if !has_same_data {
             // Also if it is the old list: whoever may not change that must not write the data either.
-            let between = readable_by_both(&old.acl, &record.acl);
-            let changed = set_acl(between, version).await;
-            version = changed.map_err(in_part_if_unknown)?.aversion;
+            let interim_acl = readable_by_both(&old.acl, &record.acl);
+            let changed = set_acl(interim_acl, version).await;
+            version = changed.map_err(partial_if_outcome_unknown)?.aversion;
             if let Err(error) = set_data().await {
                 // After a lost connection this is tried again.
-                let is_back = !error.is_transient() && set_acl(old.acl, version).await.is_ok();
-                let in_part = !is_back;
-                return Err(Unwritten { error, in_part });
+                let is_rolled_back =
+                    !error.is_transient() && set_acl(old.acl, version).await.is_ok();
+                let is_partial = !is_rolled_back;
+                return Err(WriteError { error, is_partial });
             }
         }
         let changed = set_acl(record.acl.clone(), version).await;
-        changed.map_err(|error| match has_data {
+        changed.map_err(|error| match has_same_data {
             true => error.into(),
-            false => Unwritten {
+            false => WriteError {
                 error,
-                in_part: true,
+                is_partial: true,
             },
         })?;
         Ok(())
     }
 }
 
-fn in_part_if_unknown(error: Error) -> Unwritten {
-    let in_part = error.outcome() == Outcome::Unknown;
-    Unwritten { error, in_part }
+fn partial_if_outcome_unknown(error: Error) -> WriteError {
+    let is_partial = error.outcome() == Outcome::Unknown;
+    WriteError { error, is_partial }
 }
 
 /// The old list, in which only those may read who may also do so by the new one.
@@ -205,14 +208,14 @@ fn readable_by_both(old: &[Acl], new: &[Acl]) -> Vec<Acl> {
         let mut readers = new.iter().filter(|entry| entry.perms.contains(Perms::READ));
         readers.any(|entry| entry.id == *id || entry.id == Id::anyone())
     };
-    let between = old.iter().map(|entry| Acl {
+    let interim_acl = old.iter().map(|entry| Acl {
         perms: match may_read(&entry.id) {
             true => entry.perms,
             false => Perms(entry.perms.0 & !Perms::READ.0),
         },
         id: entry.id.clone(),
     });
-    between.collect()
+    interim_acl.collect()
 }
 
 #[cfg(test)]
@@ -220,24 +223,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_between_only_those_read_who_may_read_before_and_after() {
+    fn interim_acl_grants_read_only_to_readers_of_both_acls() {
         let entry = |perms, id: &'static str| Acl {
             perms,
             id: Id::new("digest", id),
         };
         let (bob, eve) = (entry(Perms::ALL, "bob:1"), entry(Perms::READ, "eve:2"));
-        let nobody = |entry: &Acl| Acl {
+        let without_read = |entry: &Acl| Acl {
             perms: Perms(entry.perms.0 & !1),
             id: entry.id.clone(),
         };
         let open = Acl::open_unsafe();
         for (old, new, expected) in [
-            (vec![open.clone()], vec![bob.clone()], vec![nobody(&open)]),
+            (
+                vec![open.clone()],
+                vec![bob.clone()],
+                vec![without_read(&open)],
+            ),
             (vec![bob.clone()], vec![open.clone()], vec![bob.clone()]),
             (
                 vec![bob.clone(), eve.clone()],
                 vec![bob.clone()],
-                vec![bob.clone(), nobody(&eve)],
+                vec![bob.clone(), without_read(&eve)],
             ),
         ] {
             assert_eq!(readable_by_both(&old, &new), expected);

@@ -18,11 +18,11 @@ use zk_recipes::{
 
 use crate::failure::Failure;
 use crate::hold::Signals;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// How long somebody who asked for the end waits for the answer to what was begun.
-const FINISHING: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Put items into a queue of work, take them out, or look at the first ones
 ///
@@ -79,38 +79,38 @@ enum Action {
 
 impl Queue {
     /// Whether the items are lines of standard input.
-    pub(super) fn reads_input(&self) -> bool {
-        matches!(&self.action, Action::Put(put) if put.reads_input())
+    pub(super) fn reads_stdin(&self) -> bool {
+        matches!(&self.action, Action::Put(put) if put.reads_stdin())
     }
 
     /// Whether it waits for items, and minds signals meanwhile.
-    pub(super) fn takes(&self) -> bool {
+    pub(super) fn is_take(&self) -> bool {
         matches!(&self.action, Action::Take(_))
     }
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let place = Place {
+        let spec = QueueSpec {
             path: &self.path,
             lock_path: self.lock_path.as_deref(),
             kind: self.kind,
         };
         match self.action {
-            Action::Put(put) => put.run(&place, session, output).await,
-            _ if place.kind == Kind::Simple && place.lock_path.is_some() => {
-                let text = "a queue of --kind simple has no --lock-path";
-                Err(Failure::usage(text.to_owned()))
+            Action::Put(put) => put.run(&spec, session, output).await,
+            _ if spec.kind == Kind::Simple && spec.lock_path.is_some() => {
+                let message = "a queue of --kind simple has no --lock-path";
+                Err(Failure::usage(message.to_owned()))
             }
-            Action::Take(take) => take.run(&place, session, output).await,
+            Action::Take(take) => take.run(&spec, session, output).await,
             Action::Peek { count } => {
-                let queue = place.open(session.client()?)?;
+                let queue = spec.open(session.client()?)?;
                 let items = queue.peek_many(count as usize).await?;
                 if items.is_empty() {
-                    let text = "there is no item; take waits for one";
-                    return Err(Failure::new(format!("{}: {text}", self.path)));
+                    let message = "there is no item; take waits for one";
+                    return Err(Failure::new(format!("{}: {message}", self.path)));
                 }
-                let path = place.path;
+                let path = spec.path;
                 for item in &items {
-                    output.print(&answer::Item::seen(path, item))?;
+                    output.print(&view::Item::peeked(path, item))?;
                 }
                 Ok(())
             }
@@ -120,7 +120,7 @@ impl Queue {
 
 /// Which queue the user names.
 #[derive(Debug)]
-struct Place<'a> {
+struct QueueSpec<'a> {
     path: &'a str,
     lock_path: Option<&'a str>,
     kind: Kind,
@@ -128,7 +128,7 @@ struct Place<'a> {
 
 /// A queue of any kind.
 #[derive(Debug)]
-enum Opened {
+enum AnyQueue {
     Plain(DistributedQueue),
     Priority(DistributedPriorityQueue),
     Delay(DistributedDelayQueue),
@@ -136,9 +136,9 @@ enum Opened {
     Simple(SimpleDistributedQueue),
 }
 
-impl Place<'_> {
+impl QueueSpec<'_> {
     /// Sends nothing.
-    fn open(&self, client: &Client) -> Result<Opened, Error> {
+    fn open(&self, client: &Client) -> Result<AnyQueue, Error> {
         macro_rules! open {
             ($queue:ident) => {{
                 let builder = $queue::builder(client, self.path);
@@ -150,16 +150,16 @@ impl Place<'_> {
             }};
         }
         Ok(match self.kind {
-            Kind::Plain => Opened::Plain(open!(DistributedQueue)),
-            Kind::Priority => Opened::Priority(open!(DistributedPriorityQueue)),
-            Kind::Delay => Opened::Delay(open!(DistributedDelayQueue)),
-            Kind::Id => Opened::Id(open!(DistributedIdQueue)),
-            Kind::Simple => Opened::Simple(SimpleDistributedQueue::new(client, self.path)?),
+            Kind::Plain => AnyQueue::Plain(open!(DistributedQueue)),
+            Kind::Priority => AnyQueue::Priority(open!(DistributedPriorityQueue)),
+            Kind::Delay => AnyQueue::Delay(open!(DistributedDelayQueue)),
+            Kind::Id => AnyQueue::Id(open!(DistributedIdQueue)),
+            Kind::Simple => AnyQueue::Simple(SimpleDistributedQueue::new(client, self.path)?),
         })
     }
 }
 
-impl Opened {
+impl AnyQueue {
     async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
         match self {
             Self::Plain(queue) => queue.peek_many(count).await,
@@ -182,17 +182,17 @@ impl Opened {
 }
 
 /// Finishes what was begun, but soon if a signal asks for the end, and at once if a second one does. `None`: nobody knows what came of it.
-async fn finish<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Option<T> {
+async fn finish_gracefully<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     tokio::select! {
         biased;
-        done = &mut work => return Some(done),
-        _ = signals.end() => {}
+        result = &mut work => return Some(result),
+        _ = signals.wait_for_shutdown() => {}
     }
     tokio::select! {
         biased;
-        done = work => Some(done),
-        _ = signals.end() => None,
-        () = tokio::time::sleep(FINISHING) => None,
+        result = work => Some(result),
+        _ = signals.wait_for_shutdown() => None,
+        () = tokio::time::sleep(GRACE_PERIOD) => None,
     }
 }

@@ -15,12 +15,12 @@ use nix::sys::signal::Signal;
 use zk_client::Outcome;
 use zk_recipes::{Error, ErrorKind};
 
-use super::{Kind, Opened, Place, finish};
-use crate::arguments::duration;
-use crate::failure::{Failure, NOT_GRANTED};
+use super::{AnyQueue, Kind, QueueSpec, finish_gracefully};
+use crate::arguments::parse_duration;
+use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::Signals;
-use crate::input::Lines;
-use crate::output::{Output, answer};
+use crate::input::LineReader;
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Put an item at the end of the queue, or each line of standard input
@@ -41,30 +41,32 @@ pub(super) struct Put {
     #[arg(long)]
     id: Option<String>,
     /// Nobody gets the item before this time is over (500ms, 5s, 2m); for --kind delay
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     delay: Option<Duration>,
 }
 
 impl Put {
-    pub(super) fn reads_input(&self) -> bool {
+    pub(super) fn reads_stdin(&self) -> bool {
         self.item.is_none()
     }
 
     /// The options must be those of the kind.
-    fn check(&self, kind: Kind) -> Result<(), Failure> {
-        for (option, of, is_given) in [
+    fn check_options(&self, kind: Kind) -> Result<(), Failure> {
+        for (option, required_kind, is_given) in [
             ("--priority", Kind::Priority, self.priority.is_some()),
             ("--id", Kind::Id, self.id.is_some()),
             ("--delay", Kind::Delay, self.delay.is_some()),
         ] {
             let name = option.trim_start_matches('-');
-            if is_given && kind != of {
-                let text = format!("{option} is for queues of another kind; write --kind {name}");
-                return Err(Failure::usage(text));
+            if is_given && kind != required_kind {
+                let message =
+                    format!("{option} is for queues of another kind; write --kind {name}");
+                return Err(Failure::usage(message));
             }
-            if !is_given && kind == of {
-                let text = format!("each item of such a queue needs {option}; write it behind put");
-                return Err(Failure::usage(text));
+            if !is_given && kind == required_kind {
+                let message =
+                    format!("each item of such a queue needs {option}; write it behind put");
+                return Err(Failure::usage(message));
             }
         }
         Ok(())
@@ -72,49 +74,50 @@ impl Put {
 
     pub(super) async fn run(
         self,
-        place: &Place<'_>,
+        spec: &QueueSpec<'_>,
         session: &Session,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        self.check(place.kind)?;
-        let (client, path) = (session.client()?, place.path);
-        let queue = place.open(client)?;
+        self.check_options(spec.kind)?;
+        let (client, path) = (session.client()?, spec.path);
+        let queue = spec.open(client)?;
         // The recipe would wait for a server for ever.
         client.exists(path).await?;
         let items = if let Some(item) = &self.item {
             let item = item.clone().into_vec().into();
-            self.put(&queue, &[item]).await?;
+            self.put_batch(&queue, &[item]).await?;
             1
         } else {
             let mut progress = Progress::default();
-            let put = self.put_lines(&queue, path, &mut progress).await;
-            put.map_err(|failure| failure.and(&progress))?;
-            progress.put
+            let result = self.put_lines(&queue, path, &mut progress).await;
+            result.map_err(|failure| failure.with_note(&progress))?;
+            progress.committed
         };
-        Ok(output.print(&answer::Put { path, items })?)
+        Ok(output.print(&view::Put { path, items })?)
     }
 
     async fn put_lines(
         &self,
-        queue: &Opened,
+        queue: &AnyQueue,
         path: &str,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let mut signals = Signals::handle(&[])?;
-        let mut input = Lines::of(None)?;
+        let mut signals = Signals::install(&[])?;
+        let mut input = LineReader::open(None)?;
         loop {
             let batch = tokio::select! {
                 biased;
-                signal = signals.end() => return Err(stopped(path, signal)),
-                batch = input.next() => batch?,
+                signal = signals.wait_for_shutdown() => return Err(interrupted_failure(path, signal)),
+                batch = input.next_batch() => batch?,
             };
             if batch.is_empty() {
                 return Ok(());
             }
-            let put = finish(&mut signals, self.put_all(queue, &batch, progress)).await;
-            put.transpose()?;
-            if let Some(signal) = signals.asked_to_end() {
-                return Err(stopped(path, signal));
+            let result =
+                finish_gracefully(&mut signals, self.put_all(queue, &batch, progress)).await;
+            result.transpose()?;
+            if let Some(signal) = signals.shutdown_signal() {
+                return Err(interrupted_failure(path, signal));
             }
         }
     }
@@ -122,26 +125,28 @@ impl Put {
     /// With as few transactions as can hold them.
     async fn put_all(
         &self,
-        queue: &Opened,
+        queue: &AnyQueue,
         mut items: &[Bytes],
         progress: &mut Progress,
     ) -> Result<(), Error> {
-        let mut at_once = items.len();
+        let mut batch_size = items.len();
         while !items.is_empty() {
-            let (batch, later) = items.split_at(at_once.min(items.len()));
+            let (batch, rest) = items.split_at(batch_size.min(items.len()));
             progress.in_doubt = batch.len();
-            let put = self.put(queue, batch).await;
-            let outcome = put.as_ref().err().and_then(Error::client_error);
-            if outcome.is_none_or(|error| error.outcome() != Outcome::Unknown) {
+            let result = self.put_batch(queue, batch).await;
+            let client_error = result.as_ref().err().and_then(Error::client_error);
+            if client_error.is_none_or(|error| error.outcome() != Outcome::Unknown) {
                 progress.in_doubt = 0;
             }
-            match put {
+            match result {
                 Ok(()) => {
-                    progress.put += batch.len();
-                    items = later;
+                    progress.committed += batch.len();
+                    items = rest;
                 }
                 // Nothing was sent.
-                Err(error) if batch.len() > 1 && is_too_large(&error) => at_once = batch.len() / 2,
+                Err(error) if batch.len() > 1 && is_too_large(&error) => {
+                    batch_size = batch.len() / 2
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -149,19 +154,19 @@ impl Put {
     }
 
     /// In one transaction.
-    async fn put(&self, queue: &Opened, items: &[Bytes]) -> Result<(), Error> {
+    async fn put_batch(&self, queue: &AnyQueue, items: &[Bytes]) -> Result<(), Error> {
         match queue {
-            Opened::Plain(queue) => queue.put_all(items).await,
-            Opened::Simple(queue) => queue.put_all(items).await,
-            Opened::Priority(queue) => {
+            AnyQueue::Plain(queue) => queue.put_all(items).await,
+            AnyQueue::Simple(queue) => queue.put_all(items).await,
+            AnyQueue::Priority(queue) => {
                 let priority = self.priority.unwrap_or_default();
                 queue.put_all(items, priority).await
             }
-            Opened::Delay(queue) => {
+            AnyQueue::Delay(queue) => {
                 let delay = self.delay.unwrap_or_default();
                 queue.put_all(items, delay).await
             }
-            Opened::Id(queue) => {
+            AnyQueue::Id(queue) => {
                 let id = self.id.as_deref().unwrap_or_default();
                 queue.put_all(items, id).await
             }
@@ -173,29 +178,32 @@ fn is_too_large(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::TooLarge { .. })
 }
 
-fn stopped(path: &str, signal: Signal) -> Failure {
-    let text = format!("{path}: {signal} came before the end of standard input");
-    Failure::with_status(NOT_GRANTED, text)
+fn interrupted_failure(path: &str, signal: Signal) -> Failure {
+    let message = format!("{path}: {signal} came before the end of standard input");
+    Failure::with_status(EXIT_NOT_ACQUIRED, message)
 }
 
 /// How many lines are in the queue.
 #[derive(Debug, Default)]
 struct Progress {
-    put: usize,
+    committed: usize,
     /// So many behind them may be.
     in_doubt: usize,
 }
 
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { put, in_doubt } = self;
-        match put {
+        let Self {
+            committed,
+            in_doubt,
+        } = self;
+        match committed {
             0 => write!(f, "no line is in the queue")?,
             1 => write!(f, "the first line is in the queue")?,
-            _ => write!(f, "the first {put} lines are in the queue")?,
+            _ => write!(f, "the first {committed} lines are in the queue")?,
         }
         match in_doubt {
-            0 => write!(f, "; go on with line {}", put + 1),
+            0 => write!(f, "; go on with line {}", committed + 1),
             1 => write!(f, ", but the next one may be"),
             _ => write!(f, ", but the next {in_doubt} may be, all of them or none"),
         }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use clap::Args;
 use zk_recipes::{Delivery, ErrorKind, QueueConsumer};
 
-use super::{FINISHING, Kind, Place, finish};
-use crate::arguments::duration;
-use crate::failure::{Failure, LOST, NOT_GRANTED};
+use super::{GRACE_PERIOD, Kind, QueueSpec, finish_gracefully};
+use crate::arguments::parse_duration;
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::Signals;
-use crate::output::{Output, answer};
+use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Print the next item and take it out of the queue, or wait for one
@@ -30,47 +30,47 @@ pub(super) struct Take {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
     /// Wait no longer than this (500ms, 5s, 2m) for the items; the exit status is 75 then
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
 }
 
 impl Take {
     pub(super) async fn run(
         self,
-        place: &Place<'_>,
+        spec: &QueueSpec<'_>,
         session: &Session,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        let mut time_is_up = pin!(async {
+        let mut deadline = pin!(async {
             match self.timeout {
-                Some(limit) => tokio::time::sleep(limit).await,
+                Some(timeout) => tokio::time::sleep(timeout).await,
                 None => std::future::pending().await,
             }
         });
         let client = match self.timeout {
-            Some(limit) => session.client_within(limit)?,
+            Some(timeout) => session.client_with_timeout(timeout)?,
             None => session.client()?,
         };
-        let (path, count) = (place.path, self.count);
-        let queue = place.open(client)?;
-        let mut signals = Signals::handle(&[])?;
+        let (path, count) = (spec.path, self.count);
+        let queue = spec.open(client)?;
+        let mut signals = Signals::install(&[])?;
         // The recipe would wait for a server for ever.
         client.exists(path).await?;
         let mut consumer = queue.consume();
         for taken in 0..count {
-            let not_taken = |why: String| {
-                let text = format!("{path}: {why}; {taken} of {count} items were taken");
-                Failure::with_status(NOT_GRANTED, text)
+            let not_taken = |reason: String| {
+                let message = format!("{path}: {reason}; {taken} of {count} items were taken");
+                Failure::with_status(EXIT_NOT_ACQUIRED, message)
             };
             // It may have come while the last item was printed.
-            if let Some(signal) = signals.asked_to_end() {
+            if let Some(signal) = signals.shutdown_signal() {
                 return Err(not_taken(format!("{signal} came")));
             }
             let item = tokio::select! {
                 biased;
-                signal = signals.end() => Err(not_taken(format!("{signal} came"))),
+                signal = signals.wait_for_shutdown() => Err(not_taken(format!("{signal} came"))),
                 item = consumer.next() => Ok(item),
-                () = &mut time_is_up => Err(if client.state().is_connected() {
+                () = &mut deadline => Err(if client.state().is_connected() {
                     not_taken("the time is up".to_owned())
                 } else {
                     Failure::unreachable(format!("{path}: no server answers in time"))
@@ -79,8 +79,8 @@ impl Take {
             let item = match item {
                 Ok(item) => item,
                 // Only this kind removes an item before delivering it.
-                Err(failure) if place.kind == Kind::Simple => {
-                    put_back(path, consumer).await?;
+                Err(failure) if spec.kind == Kind::Simple => {
+                    requeue_in_flight(path, consumer).await?;
                     return Err(failure);
                 }
                 Err(failure) => return Err(failure),
@@ -89,57 +89,58 @@ impl Take {
                 return Err(not_taken("the client was closed".to_owned()));
             };
             let node = item.node().to_owned();
-            let handed_over = finish(&mut signals, hand_over(path, item, output)).await;
-            handed_over.unwrap_or_else(|| {
-                let text =
-                    format!("{path}: a signal came before {node} was out of the queue; {IN_DOUBT}");
-                Err(Failure::with_status(LOST, text))
+            let delivered = finish_gracefully(&mut signals, hand_over(path, item, output)).await;
+            delivered.unwrap_or_else(|| {
+                let message = format!(
+                    "{path}: a signal came before {node} was out of the queue; {IN_DOUBT_MESSAGE}"
+                );
+                Err(Failure::with_status(EXIT_LOST, message))
             })?;
         }
         Ok(())
     }
 }
 
-const IN_DOUBT: &str = "it may have been printed, and others may get it, too";
+const IN_DOUBT_MESSAGE: &str = "it may have been printed, and others may get it, too";
 
 /// Requeues an item whose delete was in flight when the wait ended.
-async fn put_back(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
+async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
     let requeue = async {
         for item in consumer.close().await {
             item?.requeue().await?;
         }
         Ok::<_, zk_recipes::Error>(())
     };
-    let why = match tokio::time::timeout(FINISHING, requeue).await {
+    let reason = match tokio::time::timeout(GRACE_PERIOD, requeue).await {
         Ok(Ok(())) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the server did not reply in time".to_owned(),
     };
-    let text = format!("{path}: an item that was being taken may be lost: {why}");
-    Err(Failure::with_status(LOST, text))
+    let message = format!("{path}: an item that was being taken may be lost: {reason}");
+    Err(Failure::with_status(EXIT_LOST, message))
 }
 
 /// Prints an item, and takes it out of the queue.
 async fn hand_over(path: &str, item: Delivery, output: &Output) -> Result<(), Failure> {
-    let answer = answer::Item::taken(path, &item);
+    let view = view::Item::taken(path, &item);
     let node = item.node().to_owned();
-    let failed = |error: zk_recipes::Error| {
-        let why = match error.kind() {
-            ErrorKind::Lost(loss) => loss.to_string(),
+    let to_failure = |error: zk_recipes::Error| {
+        let reason = match error.kind() {
+            ErrorKind::Lost(loss_reason) => loss_reason.to_string(),
             _ => error.to_string(),
         };
-        let text = format!(
-            "{path}: {node} could not be taken out of the queue, because {why}; {IN_DOUBT}"
+        let message = format!(
+            "{path}: {node} could not be taken out of the queue, because {reason}; {IN_DOUBT_MESSAGE}"
         );
-        Failure::with_status(LOST, text)
+        Failure::with_status(EXIT_LOST, message)
     };
-    let printed = item.run(output.print_aside(&answer)).await;
-    let printed = printed.map_err(failed)?;
+    let printed = item.run(output.print_async(&view)).await;
+    let printed = printed.map_err(to_failure)?;
     if printed.is_err() && item.watcher().is_none() {
         // It is out of the queue already.
-        item.requeue().await.map_err(failed)?;
+        item.requeue().await.map_err(to_failure)?;
         return Ok(printed?);
     }
     printed?;
-    item.ack().await.map_err(failed)
+    item.ack().await.map_err(to_failure)
 }

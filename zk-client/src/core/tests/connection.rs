@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_new_session_says_nothing_of_an_old_one() {
+fn first_connect_request_has_no_session_state() {
     let mut script = Script::new(config(1));
     let request = script.attach(SESSION);
     assert_eq!(
@@ -18,37 +18,37 @@ fn a_new_session_says_nothing_of_an_old_one() {
 }
 
 #[test]
-fn fs_c4_a_server_that_lags_costs_the_session_nothing() {
-    let mut script = Script::live(config(3));
+fn fs_c4_session_survives_rejection_by_lagging_servers() {
+    let mut script = Script::connected(config(3));
     let caller = script.submit(OpCode::EXISTS, "/a", None);
     script.sent();
     script.receive(&reply(1, 77, ErrorCode::OK));
-    assert!(script.answer(caller).is_some());
-    script.lose();
+    assert!(script.result(caller).is_some());
+    script.disconnect();
     let mut tried = Vec::new();
     for _ in 0..2 {
-        tried.push(script.until_connect());
-        let request = script.greet();
+        tried.push(script.advance_until_connect());
+        let request = script.start_handshake();
         assert_eq!(
             (request.last_zxid_seen, request.session_id),
             (Zxid(77), SESSION)
         );
         script.log.clear();
-        script.lose();
+        script.disconnect();
     }
-    tried.push(script.until_connect());
+    tried.push(script.advance_until_connect());
     tried.sort_unstable();
     assert_eq!(tried, [0, 1, 2]);
     assert_eq!(script.attach(SESSION).session_id, SESSION);
 }
 
 #[test]
-fn fs_c5_silence_is_noticed_after_two_thirds_of_the_timeout() {
-    let mut script = Script::live(config(1));
-    script.pass(T * 2 / 3 - 1);
+fn fs_c5_read_timeout_is_two_thirds_of_session_timeout() {
+    let mut script = Script::connected(config(1));
+    script.advance(T * 2 / 3 - 1);
     assert_eq!(script.states(), []);
     assert!(script.ops().contains(&OpCode::PING));
-    script.pass(1);
+    script.advance(1);
     assert_eq!(
         script.states(),
         [SessionState::Suspended { session: SESSION }]
@@ -62,10 +62,10 @@ fn fs_c5_silence_is_noticed_after_two_thirds_of_the_timeout() {
 }
 
 #[test]
-fn pings_keep_a_silent_session() {
-    let mut script = Script::live(config(1));
+fn pings_keep_idle_session_alive() {
+    let mut script = Script::connected(config(1));
     for _ in 0..50 {
-        script.pass(T / 3);
+        script.advance(T / 3);
         let pings = script.ops();
         assert!(!pings.is_empty() && pings.iter().all(|op| *op == OpCode::PING));
         for _ in pings {
@@ -76,38 +76,38 @@ fn pings_keep_a_silent_session() {
 }
 
 #[test]
-fn fs_c7_the_negotiated_timeout_counts() {
+fn fs_c7_read_timeout_uses_negotiated_session_timeout() {
     let mut script = Script::new(config(1));
-    script.greet();
-    script.receive(&welcome(SESSION, 3_000, false));
+    script.start_handshake();
+    script.receive(&connect_response(SESSION, 3_000, false));
     script.log.clear();
-    script.pass(1_999);
+    script.advance(1_999);
     assert_eq!(script.states(), []);
-    script.pass(1);
+    script.advance(1);
     assert_eq!(
         script.states(),
         [SessionState::Suspended { session: SESSION }]
     );
     script.log.clear();
     assert_eq!(
-        script.greet().timeout,
+        script.start_handshake().timeout,
         9_000,
         "what was asked for is asked for again"
     );
 }
 
 #[test]
-fn fs_c17_from_a_read_only_server_to_a_full_one() {
+fn fs_c17_moves_from_read_only_to_writable_server() {
     let mut script = Script::new(Config {
         allow_read_only: true,
         ..config(2)
     });
-    let first = script.until_connect();
-    assert_eq!(script.greet().read_only, Some(true));
+    let first = script.advance_until_connect();
+    assert_eq!(script.start_handshake().read_only, Some(true));
     let fake = SessionId(0x7f);
-    script.receive(&welcome(fake, T, true));
+    script.receive(&connect_response(fake, T, true));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
-    script.pass(100);
+    script.advance(100);
     let [Output::Probe { host }] = script.log[..] else {
         panic!("{:?}", script.log);
     };
@@ -117,9 +117,9 @@ fn fs_c17_from_a_read_only_server_to_a_full_one() {
         writable: false,
     });
     script.log.clear();
-    script.pass(199);
+    script.advance(199);
     assert!(script.log.is_empty(), "{:?}", script.log);
-    script.pass(1);
+    script.advance(1);
     let Some(Output::Probe { host }) = script.log.first() else {
         panic!("{:?}", script.log);
     };
@@ -129,40 +129,40 @@ fn fs_c17_from_a_read_only_server_to_a_full_one() {
         host,
         writable: true,
     });
-    assert_eq!(script.until_connect(), host);
+    assert_eq!(script.advance_until_connect(), host);
     // A session of a read-only server is unknown elsewhere.
     assert_eq!(script.attach(SESSION).session_id, SessionId(0));
     assert_eq!(script.states().last(), Some(&connected(SESSION)));
     assert_eq!(script.ops(), [OpCode::SET_WATCHES]);
 }
 
-/// How long after each of some losses the next attempt comes; `lose` makes a loss of each attached connection.
-fn waits(script: &mut Script, mut lose: impl FnMut(&mut Script)) -> Vec<u64> {
-    let mut waits = Vec::new();
+/// How long after each of some losses the next attempt comes; `disconnect` makes a loss of each attached connection.
+fn measure_backoffs(script: &mut Script, mut disconnect: impl FnMut(&mut Script)) -> Vec<u64> {
+    let mut backoffs = Vec::new();
     for _ in 0..12 {
         script.attach(SESSION);
-        lose(script);
+        disconnect(script);
         let lost_at = script.now;
-        script.until_connect();
-        waits.push(script.now - lost_at);
+        script.advance_until_connect();
+        backoffs.push(script.now - lost_at);
     }
-    waits
+    backoffs
 }
 
 #[test]
-fn fs_c13_a_server_that_shakes_hands_and_hangs_up_is_asked_ever_less_often() {
+fn fs_c13_backoff_grows_when_server_closes_after_handshake() {
     let mut script = Script::new(config(1));
-    let grown = waits(&mut script, Script::lose);
-    assert!(grown[0] <= 300 && grown[11] >= 2_500, "{grown:?}");
+    let backoffs = measure_backoffs(&mut script, Script::disconnect);
+    assert!(backoffs[0] <= 300 && backoffs[11] >= 2_500, "{backoffs:?}");
     // Nor does it help that it forgets the session each time.
-    let grown = waits(&mut script, |script| {
-        script.lose();
-        script.greet();
-        script.receive(&welcome(SessionId(0), 0, false));
+    let backoffs = measure_backoffs(&mut script, |script| {
+        script.disconnect();
+        script.start_handshake();
+        script.receive(&connect_response(SessionId(0), 0, false));
     });
     assert!(
-        grown.iter().all(|wait| *wait <= 100),
-        "a new session waits for nothing: {grown:?}"
+        backoffs.iter().all(|backoff| *backoff <= 100),
+        "a new session waits for nothing: {backoffs:?}"
     );
     assert!(
         script.now > 12 * 2_500,
@@ -174,33 +174,33 @@ fn fs_c13_a_server_that_shakes_hands_and_hangs_up_is_asked_ever_less_often() {
     let xid = script.sent().last().unwrap().xid;
     script.receive(&reply(xid, 9, ErrorCode::OK));
     let lost_at = script.now;
-    script.lose();
-    script.until_connect();
+    script.disconnect();
+    script.advance_until_connect();
     assert!(script.now - lost_at <= 100);
 }
 
 #[test]
-fn fs_c8_a_server_that_always_refuses_the_watches_is_asked_ever_less_often() {
-    let mut script = Script::live(config(1));
+fn fs_c8_backoff_grows_when_server_rejects_set_watches() {
+    let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/data", WatchKind::Data, ErrorCode::OK);
-    script.lose();
-    let grown = waits(&mut script, |script| {
+    script.disconnect();
+    let backoffs = measure_backoffs(&mut script, |script| {
         // What was asked meanwhile comes behind the watches, and is not answered.
         script.submit(OpCode::EXISTS, "/a", None);
         let xid = script.sent()[0].xid;
         script.receive(&reply(xid, 6, ErrorCode::THROTTLED_OP));
     });
-    assert!(grown[0] <= 300 && grown[11] >= 2_500, "{grown:?}");
+    assert!(backoffs[0] <= 300 && backoffs[11] >= 2_500, "{backoffs:?}");
 }
 
 #[test]
-fn a_server_that_does_not_shake_hands_is_left() {
+fn handshake_timeout_moves_to_next_host() {
     let mut script = Script::new(config(3));
-    let first = script.until_connect();
-    script.greet();
+    let first = script.advance_until_connect();
+    script.start_handshake();
     script.log.clear();
-    script.pass(T / 3 - 1);
+    script.advance(T / 3 - 1);
     assert!(script.log.is_empty(), "{:?}", script.log);
-    script.pass(1);
-    assert_ne!(script.until_connect(), first);
+    script.advance(1);
+    assert_ne!(script.advance_until_connect(), first);
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn fs_c15_refused_credentials_end_everything() {
+fn fs_c15_auth_failure_terminates_client() {
     let secret = || Secret::from(Bytes::from_static(b"bob:hunter2"));
     let mut script = Script::new(Config {
         credentials: vec![("digest".to_owned(), secret())],
@@ -12,7 +12,7 @@ fn fs_c15_refused_credentials_end_everything() {
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::AUTH]);
     script.receive(&reply(-4, 0, ErrorCode::OK));
-    script.lose();
+    script.disconnect();
     script.log.clear();
     let auth = secret();
     script.input(Input::AddAuth {
@@ -34,17 +34,17 @@ fn fs_c15_refused_credentials_end_everything() {
         script.failure(waiting),
         (ErrorKind::AuthFailed, Outcome::Unknown)
     ));
-    let told = script.answer(waiting).unwrap().as_ref().unwrap_err();
-    assert!(told.to_string().contains("\"sasl\""), "{told}");
+    let error = script.result(waiting).unwrap().as_ref().unwrap_err();
+    assert!(error.to_string().contains("\"sasl\""), "{error}");
     assert_eq!(script.states().last(), Some(&SessionState::AuthFailed));
-    assert!(script.core.is_over() && script.core.next_deadline().is_none());
-    let shown = format!("{:?}", script.core);
-    assert!(!shown.contains("hunter2") && !shown.contains("0123456789abcdef"));
+    assert!(script.core.is_terminated() && script.core.next_deadline().is_none());
+    let debug_text = format!("{:?}", script.core);
+    assert!(!debug_text.contains("hunter2") && !debug_text.contains("0123456789abcdef"));
 }
 
 /// The handshake comes first, and says nothing of credentials.
 #[test]
-fn fs_c15_a_client_whose_credentials_are_refused_was_never_connected() {
+fn fs_c15_connected_is_published_only_after_auth_succeeds() {
     let secret = || Secret::from(Bytes::from_static(b"bob:hunter2"));
     let with_two = || Config {
         credentials: vec![("a".to_owned(), secret()), ("b".to_owned(), secret())],
@@ -63,7 +63,7 @@ fn fs_c15_a_client_whose_credentials_are_refused_was_never_connected() {
         script.receive(&reply(-4, 0, ErrorCode::OK));
         script.receive(&reply(-4, 0, ErrorCode::OK));
         assert_eq!(script.states().last(), Some(&connected(SESSION)));
-        script.lose();
+        script.disconnect();
     }
     // A server that goes on without a word on them has taken them, too.
     script.attach(SESSION);
@@ -74,18 +74,18 @@ fn fs_c15_a_client_whose_credentials_are_refused_was_never_connected() {
 }
 
 #[test]
-fn credentials_survive_a_lost_connection() {
-    let mut script = Script::live(config(1));
+fn credentials_are_resent_after_reconnect() {
+    let mut script = Script::connected(config(1));
     script.input(Input::AddAuth {
         scheme: "digest".to_owned(),
         auth: Bytes::from_static(b"a:b").into(),
         slot: Caller(50, false),
     });
     assert_eq!(script.ops(), [OpCode::AUTH]);
-    script.lose();
-    assert!(script.answer(50).is_none());
+    script.disconnect();
+    assert!(script.result(50).is_none());
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::AUTH]);
     script.receive(&reply(-4, 0, ErrorCode::OK));
-    assert!(script.answer(50).unwrap().is_ok());
+    assert!(script.result(50).unwrap().is_ok());
 }

@@ -3,16 +3,16 @@
 
 mod closing;
 mod connection;
+mod connection_timeout;
 mod credentials;
 mod expiry;
-mod hostile;
-mod lengths;
-mod moving;
-mod patience;
+mod frame_limits;
+mod malformed_input;
 mod quorum;
+mod rebalance;
 mod requests;
+mod watch_restore;
 mod watches;
-mod watches_again;
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
@@ -23,12 +23,14 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
-use super::{Answer, Config, Input, Output, ReplyTo, SessionCore, Submission, Time, WatchKind};
+use super::{
+    Config, Input, Output, ReplyTo, ServerReply, SessionCore, Submission, Time, WatchKind,
+};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
 const T: u64 = 9_000;
-const PATIENCE: u64 = 20_000;
+const CONNECTION_TIMEOUT_MS: u64 = 20_000;
 const SESSION: SessionId = SessionId(0x0100_0000_0000_0007);
 
 /// A slot with a number, abandoned at will.
@@ -54,12 +56,12 @@ fn config(hosts: usize) -> Config {
         timeout_ms: i32::try_from(T).unwrap(),
         allow_read_only: false,
         quorum_heartbeat: true,
-        renew: true,
+        renew_session: true,
         credentials: Vec::new(),
-        max_request: 0xf_ffff,
-        max_reply: 1 << 21,
+        max_request_bytes: 0xf_ffff,
+        max_reply_bytes: 1 << 21,
         max_in_flight: 100,
-        patience_ms: PATIENCE,
+        connection_timeout_ms: CONNECTION_TIMEOUT_MS,
         jitter_ms: 100,
         seed: 1,
     }
@@ -101,7 +103,7 @@ fn event(kind: EventType, path: &str) -> BytesMut {
     })
 }
 
-fn welcome(session: SessionId, timeout: u64, read_only: bool) -> BytesMut {
+fn connect_response(session: SessionId, timeout: u64, read_only: bool) -> BytesMut {
     frame(|out| {
         ConnectResponse {
             protocol_version: 0,
@@ -135,7 +137,7 @@ impl Script {
     }
 
     /// Attached, nothing else said.
-    fn live(config: Config) -> Self {
+    fn connected(config: Config) -> Self {
         let mut script = Self::new(config);
         script.attach(SESSION);
         script.log.clear();
@@ -154,7 +156,7 @@ impl Script {
     }
 
     /// Lets time pass with all deadlines in between.
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         let end = self.now + ms;
         while let Some(Time(deadline)) = self.core.next_deadline()
             && deadline <= end
@@ -171,7 +173,7 @@ impl Script {
     }
 
     /// Waits until a transport is asked for.
-    fn until_connect(&mut self) -> usize {
+    fn advance_until_connect(&mut self) -> usize {
         for _ in 0..100 {
             if let Some(Output::Connect { host, .. }) =
                 self.log.iter().rev().find(|output| {
@@ -189,8 +191,8 @@ impl Script {
         panic!("no connect: {:?}", self.log);
     }
 
-    fn greet(&mut self) -> ConnectRequest {
-        self.until_connect();
+    fn start_handshake(&mut self) -> ConnectRequest {
+        self.advance_until_connect();
         self.input(Input::Opened);
         let mut out = self.core.outgoing().split();
         let frame = FrameDecoder::new(1 << 20)
@@ -202,8 +204,8 @@ impl Script {
     }
 
     fn attach(&mut self, session: SessionId) -> ConnectRequest {
-        let request = self.greet();
-        self.receive(&welcome(session, T, false));
+        let request = self.start_handshake();
+        self.receive(&connect_response(session, T, false));
         request
     }
 
@@ -227,16 +229,16 @@ impl Script {
     }
 
     fn submit(&mut self, op: OpCode, path: &str, watch: Option<WatchKind>) -> u32 {
-        self.submit_in(None, op, path, watch)
+        self.submit_with_session(None, op, path, watch)
     }
 
-    fn submit_only_in(&mut self, session: SessionId, op: OpCode, path: &str) -> u32 {
-        self.submit_in(Some(session), op, path, None)
+    fn submit_pinned(&mut self, session: SessionId, op: OpCode, path: &str) -> u32 {
+        self.submit_with_session(Some(session), op, path, None)
     }
 
-    fn submit_in(
+    fn submit_with_session(
         &mut self,
-        only_in: Option<SessionId>,
+        pinned_session: Option<SessionId>,
         op: OpCode,
         path: &str,
         watch: Option<WatchKind>,
@@ -252,7 +254,7 @@ impl Script {
             path: Some(path.to_owned()),
             body: (&*body).into(),
             watch,
-            only_in,
+            pinned_session,
         };
         self.callers += 1;
         let caller = self.callers;
@@ -271,26 +273,26 @@ impl Script {
         let caller = self.submit(op, path, Some(kind));
         let xid = self.sent().last().unwrap().xid;
         self.receive(&reply(xid, 5, code));
-        let watcher = match self.answer(caller) {
-            Some(Ok(answer)) => answer.watcher.clone().unwrap(),
+        let watcher = match self.result(caller) {
+            Some(Ok(reply)) => reply.watcher.clone().unwrap(),
             other => panic!("{other:?}"),
         };
         self.log.clear();
         watcher
     }
 
-    fn answer(&self, caller: u32) -> Option<&Result<Answer, Error>> {
-        let mut answers = self.log.iter().filter_map(|output| match output {
+    fn result(&self, caller: u32) -> Option<&Result<ServerReply, Error>> {
+        let mut results = self.log.iter().filter_map(|output| match output {
             Output::Reply(slot, result) if slot.0 == caller => Some(result),
             _ => None,
         });
-        let answer = answers.next();
-        assert!(answers.next().is_none(), "answered twice");
-        answer
+        let result = results.next();
+        assert!(results.next().is_none(), "answered twice");
+        result
     }
 
     fn failure(&self, caller: u32) -> (&ErrorKind, Outcome) {
-        let error = self.answer(caller).unwrap().as_ref().unwrap_err();
+        let error = self.result(caller).unwrap().as_ref().unwrap_err();
         (error.kind(), error.outcome())
     }
 
@@ -312,7 +314,7 @@ impl Script {
         events.collect()
     }
 
-    fn lose(&mut self) {
+    fn disconnect(&mut self) {
         self.input(Input::Disconnected("unplugged".to_owned()));
         self.core.outgoing().clear();
     }

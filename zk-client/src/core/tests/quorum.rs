@@ -22,14 +22,14 @@ fn multi_reply(xid: i32, err: ErrorCode) -> BytesMut {
 
 impl Script {
     fn holding(config: Config) -> Self {
-        let mut script = Self::live(config);
+        let mut script = Self::connected(config);
         script.input(Input::Holding(true));
         script
     }
 
     fn safe_ms(&self) -> u64 {
         self.core
-            .session_unsafe()
+            .safety_deadline()
             .unwrap()
             .0
             .saturating_sub(self.now)
@@ -38,10 +38,10 @@ impl Script {
     /// Replies to everything for `ms`, and to heartbeats with `result`. Returns the number of
     /// heartbeats, and the least time that was left until the deadline.
     fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
-        let (mut heartbeats, mut least) = (0, u64::MAX);
+        let (mut heartbeats, mut min_safe_ms) = (0, u64::MAX);
         for _ in 0..ms / 10 {
-            self.pass(10);
-            least = least.min(self.safe_ms());
+            self.advance(10);
+            min_safe_ms = min_safe_ms.min(self.safe_ms());
             for request in self.sent() {
                 if request.op == OpCode::MULTI {
                     heartbeats += 1;
@@ -51,12 +51,12 @@ impl Script {
                 }
             }
         }
-        (heartbeats, least)
+        (heartbeats, min_safe_ms)
     }
 }
 
 #[test]
-fn heartbeat_is_a_check_of_any_version() {
+fn heartbeat_is_check_of_any_version() {
     let multi =
         MultiRequest::decode(&mut Reader::new(&QUORUM_HEARTBEAT.into(), "Multi")).map(|multi| {
             let path = "/zookeeper/config".into();
@@ -66,22 +66,22 @@ fn heartbeat_is_a_check_of_any_version() {
 }
 
 #[test]
-fn pings_do_not_extend_the_deadline_and_idle_sessions_send_no_heartbeats() {
-    let mut script = Script::live(config(1));
+fn idle_session_sends_no_heartbeats_and_pings_do_not_extend_deadline() {
+    let mut script = Script::connected(config(1));
     assert_eq!(script.safe_ms(), T);
     assert_eq!(script.serve(2 * T, ErrorCode::OK), (0, 0));
     assert_eq!(script.states(), []);
 }
 
 #[test]
-fn heartbeats_keep_the_deadline_ahead_while_holding() {
+fn heartbeats_keep_deadline_ahead_while_holding() {
     // A check that fails after the session check is committed all the same.
     for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::NO_NODE] {
         let mut script = Script::holding(config(1));
         assert_eq!(script.serve(T / 2 - 10, result).0, 0);
-        let (heartbeats, least) = script.serve(10 * T, result);
+        let (heartbeats, min_safe_ms) = script.serve(10 * T, result);
         assert!((60..=130).contains(&heartbeats), "{heartbeats}");
-        assert!(least >= T * 38 / 100, "{least}");
+        assert!(min_safe_ms >= T * 38 / 100, "{min_safe_ms}");
         script.input(Input::Holding(false));
         assert!(script.serve(2 * T, result).0 <= 1);
     }
@@ -92,8 +92,11 @@ fn application_writes_replace_heartbeats() {
     let mut script = Script::holding(config(1));
     for _ in 0..100 {
         script.submit(OpCode::SET_DATA, "/a", None);
-        let (heartbeats, least) = script.serve(T / 30, ErrorCode::OK);
-        assert!(heartbeats == 0 && least > T / 2, "{heartbeats}, {least}");
+        let (heartbeats, min_safe_ms) = script.serve(T / 30, ErrorCode::OK);
+        assert!(
+            heartbeats == 0 && min_safe_ms > T / 2,
+            "{heartbeats}, {min_safe_ms}"
+        );
     }
 }
 
@@ -101,17 +104,17 @@ fn application_writes_replace_heartbeats() {
 fn rejected_heartbeats_prove_nothing_and_back_off() {
     for result in [ErrorCode::SESSION_EXPIRED, ErrorCode::SESSION_MOVED] {
         let mut script = Script::holding(config(1));
-        let (heartbeats, least) = script.serve(2 * T, result);
+        let (heartbeats, min_safe_ms) = script.serve(2 * T, result);
         assert!((1..=32).contains(&heartbeats), "{heartbeats}");
-        assert_eq!(least, 0);
+        assert_eq!(min_safe_ms, 0);
     }
 }
 
 #[test]
-fn handshake_extends_the_deadline_only_after_a_commit() {
-    let mut script = Script::live(config(1));
+fn handshake_extends_deadline_only_after_commit() {
+    let mut script = Script::connected(config(1));
     script.serve(2 * T, ErrorCode::OK);
-    script.lose();
+    script.disconnect();
     script.attach(SESSION);
     assert_eq!(script.safe_ms(), 0, "a deposed leader may have replied");
     script.input(Input::Holding(true));
@@ -125,18 +128,18 @@ fn read_only_server_gets_no_heartbeats_and_proves_nothing() {
         allow_read_only: true,
         ..config(1)
     });
-    script.lose();
-    script.greet();
-    script.receive(&welcome(SESSION, T, true));
+    script.disconnect();
+    script.start_handshake();
+    script.receive(&connect_response(SESSION, T, true));
     assert_eq!(script.serve(2 * T, ErrorCode::OK), (0, 0));
 }
 
 #[test]
-fn unanswered_heartbeat_fails_over_before_the_deadline() {
+fn heartbeat_timeout_fails_over_before_deadline() {
     let mut script = Script::holding(config(3));
     script.serve(2 * T, ErrorCode::OK);
     while script.states().is_empty() {
-        script.pass(10);
+        script.advance(10);
     }
     assert_eq!(
         script.states(),
@@ -151,30 +154,30 @@ fn opting_out_trusts_replies_and_sends_no_heartbeats() {
         quorum_heartbeat: false,
         ..config(1)
     });
-    let (heartbeats, least) = script.serve(3 * T, ErrorCode::OK);
+    let (heartbeats, min_safe_ms) = script.serve(3 * T, ErrorCode::OK);
     assert!(
-        heartbeats == 0 && least >= T * 2 / 3,
-        "{heartbeats}, {least}"
+        heartbeats == 0 && min_safe_ms >= T * 2 / 3,
+        "{heartbeats}, {min_safe_ms}"
     );
 }
 
 /// The other hosts refuse connections until their election ends, as Apache ZooKeeper's do.
 #[test]
-fn holder_reconnects_in_time_despite_a_frozen_host_and_backoff() {
+fn holder_reconnects_in_time_despite_frozen_host_and_backoff() {
     for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {
         let mut script = Script::holding(config(3));
         script.serve(2 * T + phase * T / 30, ErrorCode::OK);
         let elected = script.now + T / 3;
-        script.lose();
+        script.disconnect();
         loop {
             // With 3, no host is frozen.
-            let is_frozen = script.until_connect() == frozen;
+            let is_frozen = script.advance_until_connect() == frozen;
             script.log.clear();
             if is_frozen {
                 script.input(Input::Opened);
                 script.core.outgoing().clear();
             } else if script.now < elected {
-                script.lose();
+                script.disconnect();
             } else {
                 break;
             }

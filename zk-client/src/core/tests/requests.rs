@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn replies_are_matched_in_order() {
-    let mut script = Script::live(config(1));
+    let mut script = Script::connected(config(1));
     let first = script.submit(OpCode::EXISTS, "/a", None);
     let second = script.submit(OpCode::EXISTS, "/b", None);
     let xids: Vec<_> = script.sent().iter().map(|request| request.xid).collect();
@@ -19,7 +19,7 @@ fn replies_are_matched_in_order() {
     }
     assert!(pending.is_empty());
     assert_eq!(
-        script.answer(first).unwrap().as_ref().unwrap().zxid,
+        script.result(first).unwrap().as_ref().unwrap().zxid,
         Zxid(9)
     );
     assert!(matches!(
@@ -29,17 +29,17 @@ fn replies_are_matched_in_order() {
 }
 
 #[test]
-fn fs_c1_what_was_sent_is_lost_once_and_never_sent_again() {
-    let mut script = Script::live(config(1));
+fn fs_c1_in_flight_request_fails_on_disconnect_and_is_not_resent() {
+    let mut script = Script::connected(config(1));
     let caller = script.submit(OpCode::CREATE2, "/a", None);
     assert_eq!(script.ops(), [OpCode::CREATE2]);
-    script.lose();
+    script.disconnect();
     assert!(matches!(
         script.failure(caller),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
     ));
-    let again = script.attach(SESSION);
-    assert_eq!(again.session_id, SESSION);
+    let request = script.attach(SESSION);
+    assert_eq!(request.session_id, SESSION);
     assert_eq!(script.ops(), []);
     assert_eq!(
         script.states(),
@@ -57,15 +57,15 @@ fn abandoned() -> Input<'static, Caller> {
         path: None,
         body: [][..].into(),
         watch: None,
-        only_in: None,
+        pinned_session: None,
     };
     Input::Submit(submission, Caller(99, true))
 }
 
 #[test]
-fn what_was_not_sent_waits_for_the_next_connection() {
-    let mut script = Script::live(config(1));
-    script.lose();
+fn unsent_request_waits_for_next_connection() {
+    let mut script = Script::connected(config(1));
+    script.disconnect();
     script.submit(OpCode::EXISTS, "/a", None);
     script.input(abandoned());
     script.attach(SESSION);
@@ -74,37 +74,38 @@ fn what_was_not_sent_waits_for_the_next_connection() {
 }
 
 #[test]
-fn fs_c11_a_request_that_nobody_waits_for_is_not_sent() {
-    let mut script = Script::live(config(1));
+fn fs_c11_abandoned_request_is_not_sent() {
+    let mut script = Script::connected(config(1));
     script.input(abandoned());
     script.submit(OpCode::EXISTS, "/a", None);
     assert_eq!(script.ops(), [OpCode::EXISTS]);
 }
 
 #[test]
-fn fs_c18_nothing_overtakes_a_lost_request() {
-    let mut script = Script::live(Config {
+fn fs_c18_queued_write_fails_after_earlier_write_is_lost() {
+    let mut script = Script::connected(Config {
         max_in_flight: 1,
         ..config(1)
     });
     script.submit(OpCode::CREATE2, "/first", None);
     let second = script.submit(OpCode::CREATE2, "/second", None);
-    script.lose();
+    script.disconnect();
     assert!(matches!(
         script.failure(second),
         (ErrorKind::ConnectionLost, Outcome::NotDone)
     ));
     // Whatever is still on its way to the core came before the loss as well.
-    let marks = script.log.iter();
-    let lost = |output: &&Output<Caller>| matches!(output, Output::Disconnect { lost: true });
-    assert_eq!(marks.filter(lost).count(), 1);
+    let outputs = script.log.iter();
+    let lost =
+        |output: &&Output<Caller>| matches!(output, Output::Disconnect { writes_lost: true });
+    assert_eq!(outputs.filter(lost).count(), 1);
     script.attach(SESSION);
     assert_eq!(script.ops(), []);
 }
 
 #[test]
-fn there_is_a_bound_to_credentials_that_nobody_answers() {
-    let mut script = Script::live(Config {
+fn in_flight_auth_packets_are_bounded() {
+    let mut script = Script::connected(Config {
         max_in_flight: 2,
         ..config(1)
     });
@@ -116,29 +117,29 @@ fn there_is_a_bound_to_credentials_that_nobody_answers() {
         });
     };
     add(&mut script, 51);
-    assert!(script.core.has_room());
+    assert!(script.core.has_capacity());
     add(&mut script, 52);
-    assert!(!script.core.has_room());
+    assert!(!script.core.has_capacity());
     script.receive(&reply(-4, 0, ErrorCode::OK));
-    assert!(script.core.has_room());
+    assert!(script.core.has_capacity());
     add(&mut script, 53);
-    script.lose();
+    script.disconnect();
     assert!(
-        script.core.has_room(),
+        script.core.has_capacity(),
         "they wait for nothing on the wire now"
     );
 }
 
 #[test]
-fn there_is_a_bound_to_what_is_on_the_wire() {
-    let mut script = Script::live(Config {
+fn in_flight_requests_are_bounded() {
+    let mut script = Script::connected(Config {
         max_in_flight: 2,
         ..config(1)
     });
     script.submit(OpCode::EXISTS, "/a", None);
-    assert!(script.core.has_room());
+    assert!(script.core.has_capacity());
     script.submit(OpCode::EXISTS, "/b", None);
-    assert!(!script.core.has_room());
+    assert!(!script.core.has_capacity());
     script.submit(OpCode::EXISTS, "/c", None);
     assert_eq!(script.sent().len(), 2);
     script.receive(&reply(1, 9, ErrorCode::OK));
@@ -147,7 +148,7 @@ fn there_is_a_bound_to_what_is_on_the_wire() {
 
 #[test]
 fn unimplemented_reply_may_overtake_earlier_requests() {
-    let mut script = Script::live(config(1));
+    let mut script = Script::connected(config(1));
     let write = script.submit(OpCode::SET_DATA, "/a", None);
     let watch = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
     script.receive(&reply(2, -1, ErrorCode::UNIMPLEMENTED));
@@ -159,8 +160,8 @@ fn unimplemented_reply_may_overtake_earlier_requests() {
             Outcome::NotDone
         )
     ));
-    assert!(script.answer(write).is_none());
-    script.lose();
+    assert!(script.result(write).is_none());
+    script.disconnect();
     assert!(matches!(
         script.failure(write),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
@@ -168,21 +169,21 @@ fn unimplemented_reply_may_overtake_earlier_requests() {
 }
 
 #[test]
-fn only_early_rejections_may_overtake_on_a_connection_that_stays_open() {
+fn only_early_rejections_may_arrive_out_of_order() {
     use ErrorCode as E;
     for code in [E::NOT_READ_ONLY, E::NO_AUTH, E::INVALID_ACL] {
-        let mut script = Script::live(config(1));
+        let mut script = Script::connected(config(1));
         let read = script.submit(OpCode::GET_DATA, "/a", None);
         let write = script.submit(OpCode::SET_DATA, "/a", None);
         script.receive(&reply(2, 9, code));
         let failure = script.failure(write);
         assert!(matches!(failure, (ErrorKind::Server(got), Outcome::NotDone) if *got == code));
         script.receive(&reply(1, 7, E::OK));
-        assert!(script.answer(read).unwrap().is_ok());
+        assert!(script.result(read).unwrap().is_ok());
         assert_eq!(script.states(), []);
     }
     for code in [E::OK, E::NO_NODE] {
-        let mut script = Script::live(config(1));
+        let mut script = Script::connected(config(1));
         script.submit(OpCode::GET_DATA, "/a", None);
         script.submit(OpCode::SET_DATA, "/a", None);
         script.receive(&reply(2, 9, code));

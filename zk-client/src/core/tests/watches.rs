@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn fs_c8_watches_are_set_again_with_the_last_zxid() {
-    let mut script = Script::live(config(1));
+fn fs_c8_watches_are_restored_with_last_zxid() {
+    let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/data", WatchKind::Data, ErrorCode::OK);
     script.watch(OpCode::EXISTS, "/there", WatchKind::Exists, ErrorCode::OK);
     script.watch(
@@ -19,21 +19,21 @@ fn fs_c8_watches_are_set_again_with_the_last_zxid() {
         WatchKind::Child,
         ErrorCode::OK,
     );
-    script.lose();
+    script.disconnect();
     script.attach(SESSION);
     let sent = script.sent();
     assert_eq!(sent.len(), 1);
     assert_eq!(sent[0].op, OpCode::SET_WATCHES, "known to all servers");
     let mut reader = Reader::new(&sent[0].body, "SetWatches");
-    let again = zk_proto::session::SetWatches::decode(&mut reader).unwrap();
+    let set_watches = zk_proto::session::SetWatches::decode(&mut reader).unwrap();
     let paths = |list: Option<Vec<zk_proto::jute::Ustring<'_>>>| -> Vec<String> {
         let paths = list.unwrap().into_iter();
         paths.map(|path| path.or_empty().to_owned()).collect()
     };
-    assert_eq!(again.relative_zxid, Zxid(5));
-    assert_eq!(paths(again.data_watches), ["/data", "/there"]);
-    assert_eq!(paths(again.exist_watches), ["/absent"]);
-    assert_eq!(paths(again.child_watches), ["/child"]);
+    assert_eq!(set_watches.relative_zxid, Zxid(5));
+    assert_eq!(paths(set_watches.data_watches), ["/data", "/there"]);
+    assert_eq!(paths(set_watches.exist_watches), ["/absent"]);
+    assert_eq!(paths(set_watches.child_watches), ["/child"]);
     // Fires once, and is not set again after that.
     script.receive(&event(EventType::NODE_DATA_CHANGED, "/data"));
     assert_eq!(script.events().len(), 1);
@@ -42,10 +42,10 @@ fn fs_c8_watches_are_set_again_with_the_last_zxid() {
 }
 
 #[test]
-fn fs_c8_a_server_that_refuses_the_watches_is_left() {
-    let mut script = Script::live(config(1));
+fn fs_c8_rejected_set_watches_drops_connection() {
+    let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/data", WatchKind::Data, ErrorCode::OK);
-    script.lose();
+    script.disconnect();
     script.attach(SESSION);
     let xid = script.sent()[0].xid;
     script.receive(&reply(xid, 6, ErrorCode::THROTTLED_OP));
@@ -60,13 +60,13 @@ fn fs_c8_a_server_that_refuses_the_watches_is_left() {
     let sent = script.sent();
     assert_eq!(sent[0].op, OpCode::SET_WATCHES);
     let mut reader = Reader::new(&sent[0].body, "SetWatches");
-    let again = zk_proto::session::SetWatches::decode(&mut reader).unwrap();
-    assert_eq!(again.relative_zxid, Zxid(5));
+    let set_watches = zk_proto::session::SetWatches::decode(&mut reader).unwrap();
+    assert_eq!(set_watches.relative_zxid, Zxid(5));
 }
 
 #[test]
-fn fs_c8_many_watches_go_in_several_requests() {
-    let mut script = Script::live(config(1));
+fn fs_c8_many_watches_are_restored_in_batches() {
+    let mut script = Script::connected(config(1));
     for number in 0..5_000 {
         let path = format!("/{number:0>99}");
         let kind = if number % 2 == 0 {
@@ -78,8 +78,8 @@ fn fs_c8_many_watches_go_in_several_requests() {
     }
     let waiting = script.submit(OpCode::EXISTS, "/x", None);
     script.sent();
-    script.lose();
-    assert!(script.answer(waiting).is_some());
+    script.disconnect();
+    assert!(script.result(waiting).is_some());
     script.submit(OpCode::EXISTS, "/after", None);
     script.attach(SESSION);
     let sent = script.sent();
@@ -89,25 +89,26 @@ fn fs_c8_many_watches_go_in_several_requests() {
     let mut paths = 0;
     for batch in batches {
         assert!(batch.op == OpCode::SET_WATCHES2 && batch.body.len() < 0xf_ffff / 2);
-        let again = SetWatches2::decode(&mut Reader::new(&batch.body, "SetWatches2")).unwrap();
-        assert_eq!(again.relative_zxid, Zxid(5));
-        paths += again.data_watches.unwrap().len();
-        paths += again.persistent_recursive_watches.unwrap().len();
+        let set_watches =
+            SetWatches2::decode(&mut Reader::new(&batch.body, "SetWatches2")).unwrap();
+        assert_eq!(set_watches.relative_zxid, Zxid(5));
+        paths += set_watches.data_watches.unwrap().len();
+        paths += set_watches.persistent_recursive_watches.unwrap().len();
     }
     assert_eq!(paths, 5_000);
     // Their replies are matched; the request behind them is not shifted.
     for request in &sent {
         script.receive(&reply(request.xid, 9, ErrorCode::OK));
     }
-    assert!(script.answer(script.callers).unwrap().is_ok());
+    assert!(script.result(script.callers).unwrap().is_ok());
 }
 
 #[test]
-fn fs_c9_a_watch_whose_request_died_is_not_set() {
-    let mut script = Script::live(config(1));
+fn fs_c9_watch_is_not_registered_when_request_is_lost() {
+    let mut script = Script::connected(config(1));
     let caller = script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));
     script.sent();
-    script.lose();
+    script.disconnect();
     assert!(matches!(
         script.failure(caller),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
@@ -120,8 +121,8 @@ fn fs_c9_a_watch_whose_request_died_is_not_set() {
 }
 
 #[test]
-fn fs_c10_an_event_comes_out_before_the_reply_behind_it() {
-    let mut script = Script::live(config(1));
+fn fs_c10_event_is_delivered_before_following_reply() {
+    let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     script.submit(OpCode::SET_DATA, "/a", None);
     script.sent();
@@ -139,8 +140,8 @@ fn fs_c10_an_event_comes_out_before_the_reply_behind_it() {
 }
 
 #[test]
-fn persistent_watches_are_told_of_a_gap_after_they_are_set_again() {
-    let mut script = Script::live(config(1));
+fn persistent_watches_get_gap_after_restore() {
+    let mut script = Script::connected(config(1));
     script.watch(
         OpCode::ADD_WATCH,
         "/p",
@@ -153,14 +154,14 @@ fn persistent_watches_are_told_of_a_gap_after_they_are_set_again() {
     let paths: Vec<_> = script.events().into_iter().map(|event| event.2).collect();
     assert_eq!(paths, ["/p/q", "/p"]);
     script.log.clear();
-    script.lose();
+    script.disconnect();
     assert_eq!(script.events(), []);
     script.attach(SESSION);
     // Not before: a change that comes first would be told by nobody.
     assert_eq!(script.events(), []);
-    let again = script.sent();
-    assert_eq!(again[0].op, OpCode::SET_WATCHES2);
-    script.receive(&reply(again[0].xid, 6, ErrorCode::OK));
+    let set_watches = script.sent();
+    assert_eq!(set_watches[0].op, OpCode::SET_WATCHES2);
+    script.receive(&reply(set_watches[0].xid, 6, ErrorCode::OK));
     let gap = |path: &str| {
         let path = path.to_owned();
         (EventType::NONE, KeeperState::SYNC_CONNECTED, path, false)
@@ -169,8 +170,8 @@ fn persistent_watches_are_told_of_a_gap_after_they_are_set_again() {
 }
 
 #[test]
-fn the_last_watcher_removes_the_servers_watch() {
-    let mut script = Script::live(config(1));
+fn dropping_last_watcher_removes_server_watch() {
+    let mut script = Script::connected(config(1));
     let first = script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     let second = script.watch(OpCode::EXISTS, "/a", WatchKind::Exists, ErrorCode::OK);
     script.input(Input::Unwatch(first));
@@ -188,12 +189,12 @@ fn the_last_watcher_removes_the_servers_watch() {
 
 /// Servers before 3.9 would let each of these requests end a watch of another kind on the path (client-protocol, 8.2).
 #[test]
-fn watches_on_one_path_are_asked_for_so_that_none_ends_another() {
-    let mut script = Script::live(config(1));
+fn watches_on_same_path_do_not_cancel_each_other() {
+    let mut script = Script::connected(config(1));
     let recursive = WatchKind::Recursive;
     let recursive = script.watch(OpCode::ADD_WATCH, "/a", recursive, ErrorCode::OK);
     // The recursive watch tells of the node itself, and not of the list of its children.
-    for (op, kind, asks) in [
+    for (op, kind, sets_watch) in [
         (OpCode::GET_DATA, WatchKind::Data, false),
         (OpCode::GET_CHILDREN2, WatchKind::Child, true),
     ] {
@@ -201,7 +202,7 @@ fn watches_on_one_path_are_asked_for_so_that_none_ends_another() {
         let sent = script.sent().remove(0);
         let mut reader = Reader::new(&sent.body, "PathWatchRequest");
         let read = PathWatchRequest::decode(&mut reader).unwrap();
-        assert_eq!((sent.op, read.watch), (op, asks));
+        assert_eq!((sent.op, read.watch), (op, sets_watch));
         script.receive(&reply(sent.xid, 7, ErrorCode::OK));
     }
     script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
@@ -214,19 +215,19 @@ fn watches_on_one_path_are_asked_for_so_that_none_ends_another() {
     // Such a server tells of the child only; the others have a zxid.
     script.log.clear();
     script.receive(&event(EventType::NODE_CREATED, "/a/b"));
-    let told: Vec<_> = script.events().into_iter().map(|it| (it.0, it.2)).collect();
+    let events: Vec<_> = script.events().into_iter().map(|it| (it.0, it.2)).collect();
     let list = || (EventType::NODE_CHILDREN_CHANGED, "/a".to_owned());
     let child = (EventType::NODE_CREATED, "/a/b".to_owned());
-    assert_eq!(told, [child, list(), list()]);
+    assert_eq!(events, [child, list(), list()]);
 
     // What stays is set again behind the removal, with what the client has seen.
     script.input(Input::Unwatch(recursive));
     let sent = script.sent();
     assert_eq!(sent[0].op, OpCode::REMOVE_WATCHES);
-    let again = SetWatches2::decode(&mut Reader::new(&sent[1].body, "SetWatches2")).unwrap();
-    assert_eq!(again.relative_zxid, Zxid(7));
-    assert_eq!(again.data_watches, again.persistent_watches);
-    assert_eq!(again.persistent_recursive_watches, Some(Vec::new()));
+    let set_watches = SetWatches2::decode(&mut Reader::new(&sent[1].body, "SetWatches2")).unwrap();
+    assert_eq!(set_watches.relative_zxid, Zxid(7));
+    assert_eq!(set_watches.data_watches, set_watches.persistent_watches);
+    assert_eq!(set_watches.persistent_recursive_watches, Some(Vec::new()));
     // A server that cannot remove one kind is silent about the list until it has taken the others again.
     script.log.clear();
     script.receive(&reply(sent[0].xid, 7, ErrorCode::MARSHALLING_ERROR));
@@ -236,12 +237,12 @@ fn watches_on_one_path_are_asked_for_so_that_none_ends_another() {
 }
 
 #[test]
-fn a_read_that_relied_on_a_refused_watch_is_not_taken_for_watched() {
-    let mut script = Script::live(config(1));
-    let refused = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
+fn read_covered_by_rejected_persistent_watch_fails() {
+    let mut script = Script::connected(config(1));
+    let rejected = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
     let read = script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));
     let xid = script.sent()[0].xid;
     script.receive(&reply(xid, 7, ErrorCode::THROTTLED_OP));
-    assert!(matches!(script.failure(refused).0, ErrorKind::Server(_)));
+    assert!(matches!(script.failure(rejected).0, ErrorKind::Server(_)));
     assert!(matches!(script.failure(read).0, ErrorKind::ConnectionLost));
 }

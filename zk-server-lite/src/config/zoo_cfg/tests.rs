@@ -7,34 +7,36 @@ use super::*;
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
 
 /// What the lines give behind the usual ones, which do not count where these set them again.
-fn with(lines: &str) -> Result<(ServerConfig, Vec<ConfigWarning>), ConfigErrors> {
-    let reading = parse(&format!("{BASE}{lines}"));
-    let warnings = reading.warnings.into_iter();
-    let warnings = warnings.filter(|warning| !matches!(warning, ConfigWarning::SetAgain { .. }));
-    reading.config.map(|config| (config, warnings.collect()))
+fn parse_with_base(lines: &str) -> Result<(ServerConfig, Vec<ConfigWarning>), ConfigErrors> {
+    let parsed = parse(&format!("{BASE}{lines}"));
+    let warnings = parsed.warnings.into_iter();
+    let warnings =
+        warnings.filter(|warning| !matches!(warning, ConfigWarning::DuplicateKey { .. }));
+    parsed.config.map(|config| (config, warnings.collect()))
 }
 
 /// What a file with these bytes gives, and its warnings.
-fn file(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>) {
+fn read_bytes(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("zoo.cfg");
     std::fs::write(&file, bytes).unwrap();
-    let Reading { config, warnings } = read(&file).unwrap();
+    let ParsedConfig { config, warnings } = read(&file).unwrap();
     (config, warnings.iter().map(ToString::to_string).collect())
 }
 
 #[test]
-fn debians_own_file_is_taken_without_a_warning_that_matters() {
-    let (config, warnings) =
-        with("initLimit=10\nsyncLimit=5\nmaxClientCnxns=60\nautopurge.snapRetainCount=1\n")
-            .unwrap();
+fn debian_default_config_warns_only_about_ensemble_keys() {
+    let (config, warnings) = parse_with_base(
+        "initLimit=10\nsyncLimit=5\nmaxClientCnxns=60\nautopurge.snapRetainCount=1\n",
+    )
+    .unwrap();
     assert_eq!(config.tick_ms, 2000);
     assert_eq!(config.client_address, Some("0.0.0.0:2181".parse().unwrap()));
     assert_eq!(
         (config.min_timeout_ms(), config.max_timeout_ms()),
         (4000, 40_000)
     );
-    assert_eq!(config.purge_retain, 3, "never fewer than three");
+    assert_eq!(config.snap_retain_count, 3, "never fewer than three");
     assert_eq!(
         warnings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         [
@@ -45,13 +47,13 @@ fn debians_own_file_is_taken_without_a_warning_that_matters() {
 }
 
 #[test]
-fn properties_of_the_jvm_are_keys_with_and_without_their_prefix() {
+fn jvm_properties_are_accepted_with_or_without_prefix() {
     for prefix in ["", "zookeeper."] {
         let lines = format!(
             "{prefix}znode.container.checkIntervalMs=50\n{prefix}DigestAuthenticationProvider.superDigest=super:x=\n\
              {prefix}skipACL=yes\n{prefix}forceSync=no\n{prefix}jute.maxbuffer=0x1000\n{prefix}4lw.commands.whitelist=ruok, mntr\n"
         );
-        let (config, warnings) = with(&lines).unwrap();
+        let (config, warnings) = parse_with_base(&lines).unwrap();
         assert_eq!(warnings, []);
         assert_eq!(config.container_check_interval, Duration::from_millis(50));
         assert_eq!(config.super_digest, Some("super:x=".into()));
@@ -63,8 +65,8 @@ fn properties_of_the_jvm_are_keys_with_and_without_their_prefix() {
 }
 
 #[test]
-fn what_is_not_there_is_named_and_what_nobody_knows_too() {
-    let (_, warnings) = with("secureClientPort=2281\nssl.keyStore.type=PEM\nauthProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\nadmin.enableServer=false\nfoo=1\n").unwrap();
+fn unsupported_and_unknown_keys_produce_warnings() {
+    let (_, warnings) = parse_with_base("secureClientPort=2281\nssl.keyStore.type=PEM\nauthProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\nadmin.enableServer=false\nfoo=1\n").unwrap();
     let texts: Vec<_> = warnings.iter().map(ToString::to_string).collect();
     assert!(texts[0].ends_with("no TLS") && texts[1].ends_with("no TLS"));
     assert!(texts[2].contains("SASL") && texts[3].contains("admin server"));
@@ -72,7 +74,7 @@ fn what_is_not_there_is_named_and_what_nobody_knows_too() {
 }
 
 #[test]
-fn malformed_values_are_refused_with_their_line() {
+fn malformed_values_are_rejected_with_line_number() {
     for (line, expected) in [
         (
             "maxClientCnxns=many",
@@ -103,7 +105,7 @@ fn malformed_values_are_refused_with_their_line() {
             "line 4: minSessionTimeout=soon: expected milliseconds, or -1",
         ),
     ] {
-        assert_eq!(with(line).unwrap_err().to_string(), expected);
+        assert_eq!(parse_with_base(line).unwrap_err().to_string(), expected);
     }
     assert_eq!(
         parse("tickTime=1\nclientPort=1")
@@ -115,18 +117,18 @@ fn malformed_values_are_refused_with_their_line() {
     // Apache's default, where the key is left out.
     let config = parse("dataDir=/d\nclientPort=1").config.unwrap();
     assert_eq!(config.tick_ms, 3000);
-    assert!(with("minSessionTimeout=50000").is_err());
+    assert!(parse_with_base("minSessionTimeout=50000").is_err());
 }
 
 #[test]
-fn numbers_below_zero_are_zero_where_java_takes_them_so() {
-    let (config, _) = with(
+fn negative_numbers_are_clamped_as_in_java() {
+    let (config, _) = parse_with_base(
         "autopurge.purgeInterval=-1\nautopurge.snapRetainCount=-1\npreAllocSize=-1\nmaxClientCnxns=-1\nmaxCnxns=-1\n\
          minSessionTimeout=0",
     )
     .unwrap();
     assert_eq!(config.purge_interval_hours, 0);
-    assert_eq!(config.purge_retain, 3);
+    assert_eq!(config.snap_retain_count, 3);
     assert_eq!(config.pre_alloc_kb, 0);
     assert_eq!((config.max_client_cnxns, config.max_cnxns), (0, 0));
     assert_eq!(
@@ -136,7 +138,7 @@ fn numbers_below_zero_are_zero_where_java_takes_them_so() {
 }
 
 /// A data directory whose `myid` holds this, and the beginning of the file that the official container image writes.
-fn container(my_id: Option<&str>) -> (tempfile::TempDir, String) {
+fn container_config(my_id: Option<&str>) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     if let Some(my_id) = my_id {
         std::fs::write(dir.path().join("myid"), my_id).unwrap();
@@ -149,10 +151,10 @@ fn container(my_id: Option<&str>) -> (tempfile::TempDir, String) {
 }
 
 #[test]
-fn a_single_server_line_is_a_standalone_server() {
+fn single_server_line_configures_standalone_server() {
     let address = |my_id: Option<&str>, lines: &str| {
-        let (_dir, text) = container(my_id);
-        let Reading { config, warnings } = parse(&format!("{text}{lines}"));
+        let (_dir, text) = container_config(my_id);
+        let ParsedConfig { config, warnings } = parse(&format!("{text}{lines}"));
         assert_eq!(warnings, []);
         config.map(|config| config.client_address.unwrap().to_string())
     };
@@ -199,7 +201,7 @@ fn a_single_server_line_is_a_standalone_server() {
 }
 
 /// With `myid` of this content in the data directory, and the limits that an ensemble needs.
-fn member(my_id: &str, lines: &str) -> Reading {
+fn parse_as_member(my_id: &str, lines: &str) -> ParsedConfig {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), my_id).unwrap();
     let dir = dir.path().display();
@@ -209,11 +211,11 @@ fn member(my_id: &str, lines: &str) -> Reading {
 }
 
 #[test]
-fn several_servers_are_an_ensemble() {
+fn multiple_server_lines_configure_ensemble() {
     let lines = "server.1=a:2888:3888;2181\nserver.2=b:2888:3888:participant\nserver.3=[::1]:1:2:observer;c:3\nclientPort=2182";
-    let reading = member("2\n", lines);
-    assert_eq!(reading.warnings, []);
-    let config = reading.config.unwrap();
+    let parsed = parse_as_member("2\n", lines);
+    assert_eq!(parsed.warnings, []);
+    let config = parsed.config.unwrap();
     assert_eq!(config.client_address.unwrap().port(), 2182);
     let ensemble = config.ensemble.unwrap();
     assert_eq!(
@@ -222,24 +224,24 @@ fn several_servers_are_an_ensemble() {
     );
     assert_eq!(ensemble.leader_wait, Duration::from_secs(1));
     assert_eq!(
-        ensemble.text(),
+        ensemble.to_config_string(),
         "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:participant\n\
          server.3=[::1]:1:2:observer;c:3\nversion=0"
     );
     // One is enough, if it says so.
-    for alone in [
+    for single_server in [
         "server.2=a:2888:3888:observer;5",
         "server.2=a:2888:3888;5\nstandaloneEnabled=false",
     ] {
-        let config = member("2", alone).config.unwrap();
-        assert!(config.ensemble.is_some(), "{alone}");
+        let config = parse_as_member("2", single_server).config.unwrap();
+        assert!(config.ensemble.is_some(), "{single_server}");
     }
 }
 
 #[test]
-fn an_ensemble_that_cannot_be_joined_is_refused_with_the_reason() {
-    let two = "server.1=a:1:2;5\nserver.2=b:1:2;5";
-    for (my_id, more, expected) in [
+fn invalid_ensemble_config_is_rejected_with_reason() {
+    let two_servers = "server.1=a:1:2;5\nserver.2=b:1:2;5";
+    for (my_id, extra, expected) in [
         ("", "", "holds \"\", and there is no such server.N line"),
         ("3", "", "holds \"3\", and there is no such server.N line"),
         ("1", "clientPort=7", "has its clients on 0.0.0.0:5"),
@@ -259,26 +261,28 @@ fn an_ensemble_that_cannot_be_joined_is_refused_with_the_reason() {
             "/no/such/file: No such file",
         ),
     ] {
-        let error = member(my_id, &format!("{two}\n{more}")).config.unwrap_err();
-        assert!(error.to_string().contains(expected), "{more}: {error}");
+        let error = parse_as_member(my_id, &format!("{two_servers}\n{extra}"))
+            .config
+            .unwrap_err();
+        assert!(error.to_string().contains(expected), "{extra}: {error}");
     }
-    let many = "server.1=a:1:2;5\nserver.255=b:1:2;5";
-    assert!(member("255", many).config.is_ok());
-    let error = member("255", &format!("{many}\nextendedTypesEnabled=true"));
+    let high_id = "server.1=a:1:2;5\nserver.255=b:1:2;5";
+    assert!(parse_as_member("255", high_id).config.is_ok());
+    let error = parse_as_member("255", &format!("{high_id}\nextendedTypesEnabled=true"));
     let error = error.config.unwrap_err().to_string();
     assert!(error.contains("needs a myid below 255"), "{error}");
-    let error = parse(&format!("dataDir=/no/such\nclientPort=1\n{two}"));
+    let error = parse(&format!("dataDir=/no/such\nclientPort=1\n{two_servers}"));
     let error = error.config.unwrap_err().to_string();
     assert!(error.contains("/no/such/myid does not exist"), "{error}");
 }
 
 /// In a file of their own, as `dynamicConfigFile` names it.
 #[test]
-fn members_may_stand_in_another_file() {
+fn members_are_read_from_dynamic_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("zoo.cfg.dynamic");
     std::fs::write(&file, "server.1=a:1:2;5\nserver.2=b:1:2;6\nversion=0\n").unwrap();
-    let config = member("2", &format!("dynamicConfigFile={}", file.display()));
+    let config = parse_as_member("2", &format!("dynamicConfigFile={}", file.display()));
     let config = config.config.unwrap();
     assert_eq!(config.client_address.unwrap().port(), 6);
     assert_eq!(config.ensemble.unwrap().members.len(), 2);
@@ -286,13 +290,13 @@ fn members_may_stand_in_another_file() {
 
 /// The same lines mean nothing to a server that runs alone, and something to a member.
 #[test]
-fn settings_of_an_ensemble_have_an_effect_there_alone() {
+fn ensemble_settings_apply_to_members_and_warn_in_standalone() {
     let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=1\nzkServerLite.leaderWait=5000";
-    let told = |reading: Reading| {
-        let warnings = reading.warnings.iter().map(ToString::to_string);
+    let warning_texts = |parsed: ParsedConfig| {
+        let warnings = parsed.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<_>>()
     };
-    let alone = [
+    let standalone_warnings = [
         "line 2: initLimit has no effect: this server has no ensemble",
         "line 3: syncLimit has no effect: this server has no ensemble",
         "line 4: cnxTimeout has no effect: this server has no ensemble",
@@ -302,21 +306,24 @@ fn settings_of_an_ensemble_have_an_effect_there_alone() {
         "line 8: syncEnabled has no effect: this server has no ensemble",
         "line 10: zkServerLite.leaderWait has no effect: this server has no ensemble",
     ];
-    assert_eq!(told(member("1", lines)), alone);
-    let together = [
+    assert_eq!(
+        warning_texts(parse_as_member("1", lines)),
+        standalone_warnings
+    );
+    let ensemble_warnings = [
         "line 6: reconfigEnabled has no effect: this server has no reconfiguration",
         "line 7: peerType has no effect: server.1 says something else, and all members go by that",
         "line 8: syncEnabled has no effect: this server has no setting of its own for it",
     ];
     let lines = format!("{lines}\nserver.1=a:1:2\nserver.2=b:1:2");
-    let reading = member("1", &lines);
-    let config = reading.config.as_ref().unwrap().ensemble.as_ref().unwrap();
+    let parsed = parse_as_member("1", &lines);
+    let config = parsed.config.as_ref().unwrap().ensemble.as_ref().unwrap();
     assert!(!config.leader_serves);
     assert_eq!(config.leader_wait, Duration::from_secs(5));
-    assert_eq!(told(reading), together);
+    assert_eq!(warning_texts(parsed), ensemble_warnings);
     // As it should be, it is nothing to speak of.
     assert!(
-        told(member(
+        warning_texts(parse_as_member(
             "1",
             &lines
                 .replace("=b:1:2", "=b:1:2\nserver.3=c:1:2")
@@ -328,7 +335,7 @@ fn settings_of_an_ensemble_have_an_effect_there_alone() {
 }
 
 #[test]
-fn malformed_members_are_refused() {
+fn malformed_server_lines_are_rejected() {
     for malformed in [
         "a",
         "a:1",
@@ -338,32 +345,32 @@ fn malformed_members_are_refused() {
         "a:1:2;x",
         "a:1:2;",
     ] {
-        let error = with(&format!("server.1={malformed}")).unwrap_err();
+        let error = parse_with_base(&format!("server.1={malformed}")).unwrap_err();
         assert!(
-            matches!(error.errors(), [ConfigError::Value { line: 4, .. }]),
+            matches!(error.errors(), [ConfigError::InvalidValue { line: 4, .. }]),
             "{error}"
         );
     }
 }
 
 #[test]
-fn values_are_taken_as_written_and_said_so_with_the_consequence() {
-    let here = std::env::current_dir().unwrap();
-    let here = here.display();
+fn suspicious_values_are_used_verbatim_with_warning() {
+    let cwd = std::env::current_dir().unwrap();
+    let cwd = cwd.display();
     for (value, expected) in [
-        ("data", format!("the path is relative to where the server is started; the directory is {here}/data")),
-        ("\"/data\"", format!("the quotes are part of the value; the directory is {here}/\"/data\"")),
-        ("${HOME}/zk", format!("variables and ~ are not replaced; the directory is {here}/${{HOME}}/zk")),
-        ("~/zk", format!("variables and ~ are not replaced; the directory is {here}/~/zk")),
+        ("data", format!("the path is relative to where the server is started; the directory is {cwd}/data")),
+        ("\"/data\"", format!("the quotes are part of the value; the directory is {cwd}/\"/data\"")),
+        ("${HOME}/zk", format!("variables and ~ are not replaced; the directory is {cwd}/${{HOME}}/zk")),
+        ("~/zk", format!("variables and ~ are not replaced; the directory is {cwd}/~/zk")),
         ("/data # here", "what follows the # is part of the value, comments need lines of their own; the directory is /data # here".to_owned()),
     ] {
-        let reading = parse(&format!("dataDir={value}\nclientPort=1"));
-        let texts: Vec<_> = reading.warnings.iter().map(ToString::to_string).collect();
+        let parsed = parse(&format!("dataDir={value}\nclientPort=1"));
+        let texts: Vec<_> = parsed.warnings.iter().map(ToString::to_string).collect();
         assert_eq!(texts, [format!("line 1: dataDir={value}: {expected}")]);
-        assert_eq!(reading.config.unwrap().data_dir.unwrap().to_str(), Some(value));
+        assert_eq!(parsed.config.unwrap().data_dir.unwrap().to_str(), Some(value));
     }
     assert_eq!(parse("dataDir=./data\nclientPort=1").warnings, []);
-    let (_, warnings) = with("4lw.commands.whitelist=\"*\"").unwrap();
+    let (_, warnings) = parse_with_base("4lw.commands.whitelist=\"*\"").unwrap();
     assert_eq!(
         warnings[0].to_string(),
         "line 4: 4lw.commands.whitelist=\"*\": the quotes are part of the value"
@@ -371,8 +378,9 @@ fn values_are_taken_as_written_and_said_so_with_the_consequence() {
 }
 
 #[test]
-fn bytes_are_read_as_java_reads_them() {
-    let (config, warnings) = file(b"\xef\xbb\xbftickTime=2000\ndataDir=/d\xc3\xa4ta\nclientPort=1");
+fn file_is_decoded_as_latin1_and_utf16_is_rejected() {
+    let (config, warnings) =
+        read_bytes(b"\xef\xbb\xbftickTime=2000\ndataDir=/d\xc3\xa4ta\nclientPort=1");
     let config = config.unwrap();
     // The directory that Apache ZooKeeper makes of the same file.
     assert_eq!(config.data_dir.unwrap().to_str(), Some("/d\u{c3}\u{a4}ta"));
@@ -388,22 +396,22 @@ fn bytes_are_read_as_java_reads_them() {
         warnings[1]
     );
     assert_eq!(warnings.len(), 2);
-    let (config, _) = file(b"\xff\xfed\0a\0");
+    let (config, _) = read_bytes(b"\xff\xfed\0a\0");
     assert_eq!(config.unwrap_err().errors(), [ConfigError::Utf16]);
 }
 
 #[test]
-fn everything_that_is_wrong_is_told_at_once() {
-    let reading = parse(
+fn all_errors_are_reported_together() {
+    let parsed = parse(
         "foo=1\ntickTime=x\nbar=1\nmaxCnxns=many\ndataDir=data\nforceSync=perhaps\nserver.1=a",
     );
     assert_eq!(
-        reading.config.unwrap_err().to_string(),
+        parsed.config.unwrap_err().to_string(),
         "line 2: tickTime=x: expected milliseconds, at least 1; line 4: maxCnxns=many: expected a number; \
          line 6: forceSync=perhaps: expected true or false; \
          line 7: server.1=a: expected host:port:port[:participant|observer][;[host:]port]"
     );
-    assert_eq!(reading.warnings.len(), 3);
+    assert_eq!(parsed.warnings.len(), 3);
     // What a refused value would have said is not missed.
     let errors = |text| parse(text).config.unwrap_err().errors().len();
     assert_eq!(
@@ -421,9 +429,9 @@ fn everything_that_is_wrong_is_told_at_once() {
 
 /// As Apache ZooKeeper 3.8, which starts with this file.
 #[test]
-fn the_last_value_of_a_key_counts_and_the_others_are_named() {
+fn duplicate_key_uses_last_value_and_warns() {
     let (config, warnings) =
-        file(b"tickTime=abc\nclientPort=1\nzookeeper.tickTime=7\ntickTime=2000\ndataDir=/d");
+        read_bytes(b"tickTime=abc\nclientPort=1\nzookeeper.tickTime=7\ntickTime=2000\ndataDir=/d");
     assert_eq!(config.unwrap().tick_ms, 2000);
     assert_eq!(
         warnings,
@@ -435,8 +443,8 @@ fn the_last_value_of_a_key_counts_and_the_others_are_named() {
 }
 
 #[test]
-fn words_that_nobody_can_say_are_named() {
-    let (_, warnings) = with("4lw.commands.whitelist=ruok, rouk,ok").unwrap();
+fn unknown_four_letter_words_in_whitelist_produce_warnings() {
+    let (_, warnings) = parse_with_base("4lw.commands.whitelist=ruok, rouk,ok").unwrap();
     let texts: Vec<_> = warnings.iter().map(ToString::to_string).collect();
     assert_eq!(
         texts,
@@ -449,18 +457,18 @@ fn words_that_nobody_can_say_are_named() {
 
 /// Asserts that `line` prevents the start of a standalone server and of a member.
 #[track_caller]
-fn assert_refused(line: &str) {
+fn assert_rejected(line: &str) {
     let key = line.split('=').next().unwrap();
     let members = "server.1=a:1:2;5\nserver.2=b:1:2;5";
-    let member = member("1", &format!("{line}\n{members}")).config;
-    for result in [with(line).map(drop), member.map(drop)] {
+    let as_member = parse_as_member("1", &format!("{line}\n{members}")).config;
+    for result in [parse_with_base(line).map(drop), as_member.map(drop)] {
         let error = result.expect_err(line).to_string();
         assert!(error.starts_with(&format!("line 4: {key}")), "{error}");
     }
 }
 
 #[test]
-fn restrictions_that_cannot_be_enforced_prevent_the_start() {
+fn unenforceable_restrictions_prevent_startup() {
     for line in [
         "sessionRequireClientSASLAuth=true",
         "sessionRequireClientSASLAuth=TRUE ",
@@ -490,10 +498,10 @@ fn restrictions_that_cannot_be_enforced_prevent_the_start() {
         "skipACL=YES",
         "DigestAuthenticationProvider.enabled=yes",
     ] {
-        assert_refused(line);
+        assert_rejected(line);
     }
-    let marked = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
-    let error = file(&marked).0.unwrap_err().to_string();
+    let with_bom = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
+    let error = read_bytes(&with_bom).0.unwrap_err().to_string();
     assert!(error.starts_with("line 1: enforce.auth.enabled"), "{error}");
     let error = parse("dataDir=/d\nsecureClientPort=2281").config;
     let error = error.unwrap_err().to_string();
@@ -504,18 +512,18 @@ fn restrictions_that_cannot_be_enforced_prevent_the_start() {
 #[test]
 fn cve_2018_8012_member_authentication_is_not_ignored() {
     for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {
-        assert_refused(&format!("quorum.auth.{key}=true"));
+        assert_rejected(&format!("quorum.auth.{key}=true"));
     }
 }
 
 #[test]
-fn restriction_in_the_dynamic_file_is_not_ignored() {
+fn restriction_in_dynamic_config_file_is_not_ignored() {
     let dynamic = tempfile::NamedTempFile::new().unwrap();
     for key in ["sslQuorum", "sessionRequireClientSASLAuth"] {
         let text = format!("server.1=a:1:2;5\nserver.2=b:1:2;6\n{key}=true");
         std::fs::write(&dynamic, text).unwrap();
         let line = format!("dynamicConfigFile={}", dynamic.path().display());
-        let error = member("1", &line).config.unwrap_err().to_string();
+        let error = parse_as_member("1", &line).config.unwrap_err().to_string();
         assert!(error.contains(&format!("line 3: {key}")), "{error}");
     }
 }
@@ -535,12 +543,12 @@ fn settings_that_restrict_nothing_only_warn() {
         "DigestAuthenticationProvider.digestAlg=SHA1",
         &format!("ssl.keyStore.location={}", readable.path().display()),
     ] {
-        let (_, warnings) = with(lines).expect(lines);
+        let (_, warnings) = parse_with_base(lines).expect(lines);
         let no_effect = |warning| matches!(warning, &ConfigWarning::NoEffect { .. });
         assert!(!warnings.is_empty(), "{lines}");
         assert!(warnings.iter().all(no_effect), "{warnings:?}");
     }
-    let (_, warnings) = with("requireClientAuthScheme=sasl").unwrap();
+    let (_, warnings) = parse_with_base("requireClientAuthScheme=sasl").unwrap();
     let warning = warnings[0].to_string();
     assert!(
         warning.contains("protects nothing") && warning.contains("sessionRequireClientSASLAuth"),
@@ -549,7 +557,7 @@ fn settings_that_restrict_nothing_only_warn() {
 }
 
 #[test]
-fn jvm_flag_is_refused_and_a_wrapped_password_is_not_quoted() {
+fn jvm_flag_is_rejected_and_wrapped_password_is_not_logged() {
     let base = "dataDir=/data\nclientPort=2181\n";
     let flag = parse(&format!("{base}-Dzookeeper.ssl.keyStore.password=hunter2"));
     let error = flag.config.unwrap_err().to_string();
@@ -561,6 +569,6 @@ fn jvm_flag_is_refused_and_a_wrapped_password_is_not_quoted() {
     let wrapped = parse(&format!("{base}ssl.trustStore.password=\nhunter2"));
     assert_eq!(
         wrapped.warnings.last(),
-        Some(&ConfigWarning::NoValue { line: 4 })
+        Some(&ConfigWarning::MissingValue { line: 4 })
     );
 }

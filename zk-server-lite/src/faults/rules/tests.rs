@@ -39,9 +39,9 @@ fn read(xid: i32, op: OpCode, path: &'static str) -> Bytes {
     request(xid, op, &body)
 }
 
-fn replies(of: &[(i32, ErrorCode)]) -> BytesMut {
+fn replies(headers: &[(i32, ErrorCode)]) -> BytesMut {
     let mut out = BytesMut::new();
-    for (xid, err) in of {
+    for (xid, err) in headers {
         let mark = begin_frame(&mut out);
         let header = ReplyHeader {
             xid: Xid(*xid),
@@ -54,22 +54,27 @@ fn replies(of: &[(i32, ErrorCode)]) -> BytesMut {
     out
 }
 
-/// Which of these requests, answered one by one, lose their replies to a fault for `requests`.
-fn swallowed(requests: impl Into<Requests>, asked: &[(SessionId, Bytes, ErrorCode)]) -> Vec<usize> {
-    let requests = requests.into();
-    let loses = |(session, frame, err): &(SessionId, Bytes, ErrorCode)| {
+/// Which of these requests, answered one by one, lose their replies to a fault for `filter`.
+fn dropped_indices(
+    filter: impl Into<RequestFilter>,
+    exchanges: &[(SessionId, Bytes, ErrorCode)],
+) -> Vec<usize> {
+    let filter = filter.into();
+    let is_dropped = |(session, frame, err): &(SessionId, Bytes, ErrorCode)| {
         let mut rules = Rules::default();
-        rules.add(Effect::Swallow(requests.clone(), AfterSwallow::Cut), "lost");
-        rules.request(CONN, *session, frame);
-        let xid = word(frame, 0).unwrap();
-        let passage = rules.replies(CONN, &replies(&[(xid, *err)]));
-        passage.swallow.is_some()
+        rules.add(Effect::DropReply(filter.clone(), AfterDrop::Close), "lost");
+        rules.on_request(CONN, *session, frame);
+        let xid = read_i32(frame, 0).unwrap();
+        let action = rules.on_output(CONN, &replies(&[(xid, *err)]));
+        action.drop.is_some()
     };
-    (0..asked.len()).filter(|at| loses(&asked[*at])).collect()
+    (0..exchanges.len())
+        .filter(|index| is_dropped(&exchanges[*index]))
+        .collect()
 }
 
 #[test]
-fn every_condition_of_a_request_counts() {
+fn request_filter_requires_all_conditions() {
     let ok = ErrorCode::OK;
     let multi = MultiRequest {
         ops: vec![
@@ -85,7 +90,7 @@ fn every_condition_of_a_request_counts() {
             }),
         ],
     };
-    let asked = [
+    let exchanges = [
         (SESSION, create(1, "/a"), ok),
         (SESSION, create(2, "/a/b"), ErrorCode::NODE_EXISTS),
         (SESSION, create(3, "/ab"), ok),
@@ -95,63 +100,87 @@ fn every_condition_of_a_request_counts() {
         (SESSION, request(7, OpCode::MULTI, &multi), ok),
         (SESSION, request(-2, OpCode::PING, &Request::Empty), ok),
     ];
-    assert_eq!(swallowed(Operation::Create, &asked), [0, 1, 2, 3]);
-    assert_eq!(swallowed(Operation::Create.below("/a"), &asked), [0, 1, 3]);
-    assert_eq!(swallowed(Operation::Create.below("/a/"), &asked), [0, 1, 3]);
-    assert_eq!(swallowed(Operation::Create.succeeded(), &asked), [0, 2, 3]);
-    let all = Operation::Create.below("a").succeeded().of_session(SESSION);
-    assert_eq!(swallowed(all, &asked), [0]);
-    assert_eq!(swallowed(Operation::GetChildren, &asked), [5]);
-    assert_eq!(swallowed(Operation::Multi.below("/a"), &asked), [6]);
-    assert_eq!(swallowed(Operation::Multi.below("/c"), &asked), [0; 0]);
-    assert_eq!(swallowed(Operation::Any, &asked), [0, 1, 2, 3, 4, 5, 6]);
-    assert_eq!(swallowed(Operation::Any.below("/"), &asked).len(), 7);
+    assert_eq!(dropped_indices(Operation::Create, &exchanges), [0, 1, 2, 3]);
+    assert_eq!(
+        dropped_indices(Operation::Create.under("/a"), &exchanges),
+        [0, 1, 3]
+    );
+    assert_eq!(
+        dropped_indices(Operation::Create.under("/a/"), &exchanges),
+        [0, 1, 3]
+    );
+    assert_eq!(
+        dropped_indices(Operation::Create.succeeded(), &exchanges),
+        [0, 2, 3]
+    );
+    let all = Operation::Create
+        .under("a")
+        .succeeded()
+        .for_session(SESSION);
+    assert_eq!(dropped_indices(all, &exchanges), [0]);
+    assert_eq!(dropped_indices(Operation::GetChildren, &exchanges), [5]);
+    assert_eq!(
+        dropped_indices(Operation::Multi.under("/a"), &exchanges),
+        [6]
+    );
+    assert_eq!(
+        dropped_indices(Operation::Multi.under("/c"), &exchanges),
+        [0; 0]
+    );
+    assert_eq!(
+        dropped_indices(Operation::Any, &exchanges),
+        [0, 1, 2, 3, 4, 5, 6]
+    );
+    assert_eq!(
+        dropped_indices(Operation::Any.under("/"), &exchanges).len(),
+        7
+    );
 }
 
 #[test]
-fn a_swallowed_reply_is_one_and_what_was_before_it_is_sent() {
+fn drop_reply_fires_once_and_keeps_earlier_replies() {
     let mut rules = Rules::default();
-    let lost = Effect::Swallow(Operation::Create.succeeded(), AfterSwallow::Silence);
-    rules.add(lost, "lost");
+    let effect = Effect::DropReply(Operation::Create.succeeded(), AfterDrop::Blackhole);
+    rules.add(effect, "lost");
     for xid in 1..=3 {
-        rules.request(CONN, SESSION, &create(xid, "/a"));
+        rules.on_request(CONN, SESSION, &create(xid, "/a"));
     }
     let out = replies(&[
         (1, ErrorCode::NODE_EXISTS),
         (2, ErrorCode::OK),
         (3, ErrorCode::OK),
     ]);
-    let passage = rules.replies(CONN, &out);
-    assert_eq!(passage.swallow, Some((20, AfterSwallow::Silence, "lost")));
+    let action = rules.on_output(CONN, &out);
+    assert_eq!(action.drop, Some((20, AfterDrop::Blackhole, "lost")));
     assert!(rules.is_empty(), "the fault is used up");
-    rules.request(CONN, SESSION, &create(4, "/a"));
-    let passage = rules.replies(CONN, &replies(&[(4, ErrorCode::OK)]));
-    assert_eq!(passage.swallow, None);
+    rules.on_request(CONN, SESSION, &create(4, "/a"));
+    let action = rules.on_output(CONN, &replies(&[(4, ErrorCode::OK)]));
+    assert_eq!(action.drop, None);
 }
 
 #[test]
-fn delays_begin_at_the_first_reply_that_is_meant_and_last() {
+fn delay_starts_at_first_matching_reply_and_stays_active() {
     let mut rules = Rules::default();
     let delay = Duration::from_secs(3);
     rules.add(Effect::Delay(Operation::GetData.into(), delay), "late");
     for _ in 0..2 {
-        rules.request(CONN, SESSION, &create(1, "/a"));
-        rules.request(CONN, SESSION, &read(2, OpCode::GET_DATA, "/a"));
+        rules.on_request(CONN, SESSION, &create(1, "/a"));
+        rules.on_request(CONN, SESSION, &read(2, OpCode::GET_DATA, "/a"));
         let out = replies(&[(1, ErrorCode::OK), (2, ErrorCode::OK)]);
         // Another connection's numbers are its own.
-        assert_eq!(rules.replies(ConnId(2), &out).delay, None);
-        assert_eq!(rules.replies(CONN, &out).delay, Some((20, delay, "late")));
+        assert_eq!(rules.on_output(ConnId(2), &out).delay, None);
+        assert_eq!(rules.on_output(CONN, &out).delay, Some((20, delay, "late")));
     }
-    rules.request(CONN, SESSION, &read(3, OpCode::GET_DATA, "/a"));
-    rules.gone(CONN);
+    rules.on_request(CONN, SESSION, &read(3, OpCode::GET_DATA, "/a"));
+    rules.on_disconnect(CONN);
     let out = replies(&[(3, ErrorCode::OK)]);
-    assert_eq!(rules.replies(CONN, &out).delay, None);
+    assert_eq!(rules.on_output(CONN, &out).delay, None);
 }
 
 #[test]
-fn one_session_is_kept_out_and_the_others_are_served() {
-    let hello = |session_id| {
-        let hello = ConnectRequest {
+fn pause_and_refuse_affect_only_target_session() {
+    let handshake = |session_id| {
+        let handshake = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: Zxid(0),
             timeout: 1000,
@@ -160,26 +189,35 @@ fn one_session_is_kept_out_and_the_others_are_served() {
             read_only: Some(false),
         };
         let mut frame = BytesMut::new();
-        hello.encode(&mut frame);
+        handshake.encode(&mut frame);
         frame.freeze()
     };
     let ping = request(-2, OpCode::PING, &Request::Empty);
     let mut rules = Rules::default();
-    rules.add(Effect::Freeze(Some(SESSION)), "frozen");
-    assert_eq!(rules.entry(None, &hello(SESSION)), Entry::Silence("frozen"));
-    assert_eq!(rules.entry(Some(SESSION), &ping), Entry::Silence("frozen"));
-    assert_eq!(rules.entry(None, &hello(SessionId(0))), Entry::Served);
-    assert_eq!(rules.entry(Some(SessionId(8)), &ping), Entry::Served);
-    assert_eq!(rules.frozen(), None);
+    rules.add(Effect::Pause(Some(SESSION)), "frozen");
+    assert_eq!(
+        rules.admit(None, &handshake(SESSION)),
+        Admission::Blackhole("frozen")
+    );
+    assert_eq!(
+        rules.admit(Some(SESSION), &ping),
+        Admission::Blackhole("frozen")
+    );
+    assert_eq!(
+        rules.admit(None, &handshake(SessionId(0))),
+        Admission::Accept
+    );
+    assert_eq!(rules.admit(Some(SessionId(8)), &ping), Admission::Accept);
+    assert_eq!(rules.server_pause(), None);
 
     rules.add(Effect::Refuse(Some(SESSION)), "refused");
     assert_eq!(
-        rules.entry(None, &hello(SESSION)),
-        Entry::Refused("refused")
+        rules.admit(None, &handshake(SESSION)),
+        Admission::Refuse("refused")
     );
-    assert_eq!(rules.refuses(), None, "others are accepted");
-    rules.end(|effect, _| matches!(effect, Effect::Freeze(_)));
-    assert_eq!(rules.entry(Some(SESSION), &ping), Entry::Served);
-    rules.end(|_, fault| *fault == "refused");
+    assert_eq!(rules.connection_refusal(), None, "others are accepted");
+    rules.remove_if(|effect, _| matches!(effect, Effect::Pause(_)));
+    assert_eq!(rules.admit(Some(SESSION), &ping), Admission::Accept);
+    rules.remove_if(|_, fault| *fault == "refused");
     assert!(rules.is_empty());
 }

@@ -9,77 +9,78 @@ use zk_proto::txn::{Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{ErrorCode, OpCode, Stat, Zxid};
 
 use super::Replica;
-use super::conn::{CloseReason, Item, What};
+use super::conn::{CloseReason, LeaderRequestKind, QueueItem};
 use super::moves::SESSION_MOVE_CXID;
 use crate::pipeline::ConnId;
-use crate::pipeline::preparation::Prepared;
-use crate::pipeline::preparation::outstanding::{Operation, Outstanding, Pending, Reply};
+use crate::pipeline::prep::PreparedTxn;
+use crate::pipeline::prep::outstanding::{OutstandingChanges, PendingTxn, PreparedOp, ReplyTo};
 use crate::time::Time;
 use crate::tree::{Change, DataTree, NewNode};
 
 impl Replica {
     /// Applies a transaction that was prepared elsewhere, or by an earlier leader.
-    pub(crate) fn apply_logged(
+    pub(crate) fn apply_encoded(
         &mut self,
         zxid: Zxid,
         payload: Bytes,
-        prepared: &Prepared<'_>,
+        prepared: &PreparedTxn<'_>,
         now: Time,
     ) {
         let header = TxnHeader::decode(&mut Reader::new(&payload, "TxnHeader"));
-        let pending = Pending {
+        let pending = PendingTxn {
             header: header.expect("a transaction is read before it is acknowledged"),
             payload,
-            reply: Reply::Member,
-            received: now,
-            operations: 1,
-            touched: 0,
+            reply_to: ReplyTo::Member,
+            received_at: now,
+            op_count: 1,
+            touched_count: 0,
         };
         debug_assert_eq!(pending.header.zxid, zxid);
-        let said = self.apply(&pending, prepared, now);
+        let digest = self.apply(&pending, prepared, now);
         // An error has none, and changes nothing.
         if pending.header.op != OpCode::ERROR {
             // Members of other versions may send none, or one of another kind.
-            let said = said.filter(|said| said.version == TxnDigest::VERSION);
-            self.said = said.map(|said| said.tree_digest.cast_unsigned());
+            let digest = digest.filter(|digest| digest.version == TxnDigest::VERSION);
+            self.leader_digest = digest.map(|digest| digest.tree_digest.cast_unsigned());
         }
     }
 
     /// Whether the tree is what the leader has after the last transaction, as far as it says so.
-    pub(crate) fn is_as_said(&self) -> bool {
-        self.said.is_none_or(|said| said == self.tree.digest())
+    pub(crate) fn matches_leader_digest(&self) -> bool {
+        self.leader_digest
+            .is_none_or(|expected| expected == self.tree.digest())
     }
 
     /// Who waits here for a transaction that the leader was asked for, and since when.
-    fn asked(&self, header: &TxnHeader) -> (Reply, Time) {
-        let waiting = self.owners.get(&header.client_id).and_then(|conn| {
-            let asked = self.conns.get(conn)?.queue.asked()?;
-            match &asked.what {
-                What::Request(request) if request.cxid == header.cxid => {
-                    Some((*conn, request.op, asked.received))
+    fn find_requester(&self, header: &TxnHeader) -> (ReplyTo, Time) {
+        let waiting = self.session_conns.get(&header.client_id).and_then(|conn| {
+            let head = self.conns.get(conn)?.queue.front_leader_request()?;
+            match &head.kind {
+                LeaderRequestKind::Forward(request) if request.cxid == header.cxid => {
+                    Some((*conn, request.op, head.received_at))
                 }
                 _ => None,
             }
         });
         match waiting {
-            Some((conn, OpCode::CREATE_SESSION, since)) => (Reply::Connect(conn), since),
-            Some((conn, op, since)) => (Reply::Request { conn, op }, since),
-            None => (Reply::None, Time::default()),
+            Some((conn, OpCode::CREATE_SESSION, received)) => (ReplyTo::Connect(conn), received),
+            Some((conn, op, received)) => (ReplyTo::Request { conn, op }, received),
+            None => (ReplyTo::None, Time::default()),
         }
     }
 
     /// Applies a transaction and answers it. Returns the digest that it has, if it had to be decoded.
     pub(crate) fn apply(
         &mut self,
-        pending: &Pending,
-        prepared: &Prepared<'_>,
+        pending: &PendingTxn,
+        prepared: &PreparedTxn<'_>,
         now: Time,
     ) -> Option<TxnDigest> {
         let header = &pending.header;
         let zxid = header.zxid;
-        let (reply, received) = match pending.reply {
-            Reply::Member => self.asked(header),
-            reply => (reply, pending.received),
+        let (reply_to, received) = match pending.reply_to {
+            ReplyTo::Member => self.find_requester(header),
+            reply_to => (reply_to, pending.received_at),
         };
         // Applied out of order, the tree would be another one than the log gives at the next start.
         assert!(
@@ -87,17 +88,17 @@ impl Replica {
             "transaction {zxid} comes after {}",
             self.tree.last_zxid()
         );
-        let mut changes = std::mem::take(&mut self.changed);
-        let mut stats = std::mem::take(&mut self.stats);
+        let mut changes = std::mem::take(&mut self.changes_buf);
+        let mut stats = std::mem::take(&mut self.stats_buf);
         let mut has_moved = false;
-        let mut said = None;
+        let mut txn_digest = None;
         let mut watched = (!self.watches.is_empty()).then_some(&mut changes);
         for operation in prepared.operations.clone() {
-            if matches!(operation, Operation::Logged) {
+            if matches!(operation, PreparedOp::Encoded) {
                 // It was encoded here.
                 let (_, txn, digest) =
                     decode_txn(&pending.payload).expect("an own transaction decodes");
-                said = digest;
+                txn_digest = digest;
                 match txn {
                     Txn::CreateSession { timeout } => {
                         self.sessions.insert(header.client_id, timeout);
@@ -111,7 +112,7 @@ impl Replica {
                 let watched = watched.as_deref_mut();
                 stats.push(apply_operation(
                     &mut self.tree,
-                    prepared.records,
+                    prepared.changes,
                     pending,
                     operation,
                     watched,
@@ -119,53 +120,53 @@ impl Replica {
             }
         }
         // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
-        self.tree.applied(zxid);
+        self.tree.advance_last_zxid(zxid);
         let is_move = has_moved && header.cxid == SESSION_MOVE_CXID;
         if is_move {
             self.fence(header.client_id);
         }
-        let may_hide_move = matches!(pending.reply, Reply::Member)
+        let may_hide_move = matches!(pending.reply_to, ReplyTo::Member)
             && self.moves.logged_epoch != Some(zxid.epoch())
             && header.op != OpCode::CREATE_SESSION;
         if (is_move || may_hide_move) && self.sessions.contains_key(&header.client_id) {
             self.moves.record(header.client_id, zxid);
         }
-        let reply = match reply {
+        let reply_to = match reply_to {
             // As in Apache ZooKeeper: its client is at another member, and is told by the end of this connection.
-            Reply::Request { conn, .. } if has_moved => {
+            ReplyTo::Request { conn, .. } if has_moved => {
                 self.close(conn, CloseReason::SessionMoved);
-                Reply::None
+                ReplyTo::None
             }
-            reply => reply,
+            reply_to => reply_to,
         };
-        let told = self.dirty.len();
-        self.fire(&changes, zxid);
+        let dirty_start = self.dirty.len();
+        self.trigger_watches(&changes, zxid);
         if header.op == OpCode::CLOSE_SESSION {
             self.sessions.remove(&header.client_id);
-            self.leaving.remove(&header.client_id);
+            self.pending_closes.remove(&header.client_id);
             self.moves.remove(header.client_id);
         }
-        if let Reply::Request { conn, op } = reply {
-            self.answer(conn, pending, prepared, op, &stats);
-            self.send_last(conn, told);
+        if let ReplyTo::Request { conn, op } = reply_to {
+            self.reply_to_write(conn, pending, prepared, op, &stats);
+            self.move_to_dirty_tail(conn, dirty_start);
         }
         // Nobody who comes again has to wait for it.
-        if self.left.get(&header.client_id) == Some(&zxid) {
-            self.left.remove(&header.client_id);
+        if self.detached_writes.get(&header.client_id) == Some(&zxid) {
+            self.detached_writes.remove(&header.client_id);
         }
-        match reply {
+        match reply_to {
             // The session of a client that is silent ends at whichever member it is.
-            Reply::None | Reply::Member if header.op == OpCode::CLOSE_SESSION => {
-                if let Some(conn) = self.owners.get(&header.client_id).copied() {
+            ReplyTo::None | ReplyTo::Member if header.op == OpCode::CLOSE_SESSION => {
+                if let Some(conn) = self.session_conns.get(&header.client_id).copied() {
                     self.close(conn, CloseReason::SessionExpired);
                 }
             }
-            Reply::None | Reply::Member => {}
-            Reply::Connect(conn) => {
+            ReplyTo::None | ReplyTo::Member => {}
+            ReplyTo::Connect(conn) => {
                 self.counters.sessions_created += 1;
-                self.answered(conn, OpCode::CREATE_SESSION, received, now);
-                self.connect_response(conn, Some(header.client_id));
-                self.release(conn, zxid);
+                self.record_latency(conn, OpCode::CREATE_SESSION, received, now);
+                self.send_connect_response(conn, Some(header.client_id));
+                self.complete_write(conn, zxid);
                 // Most sessions are idle: what the handshake took is given back.
                 if let Some(state) = self.conns.get_mut(&conn)
                     && state.queue.is_empty()
@@ -173,61 +174,61 @@ impl Replica {
                     state.queue.clear();
                 }
             }
-            Reply::Request { conn, op } => {
-                self.answered(conn, op, received, now);
+            ReplyTo::Request { conn, op } => {
+                self.record_latency(conn, op, received, now);
                 if header.op == OpCode::CLOSE_SESSION {
                     self.close(conn, CloseReason::SessionClosed);
                 }
-                self.release(conn, zxid);
+                self.complete_write(conn, zxid);
             }
         }
-        if let Some(conn) = self.resumed.remove(&zxid) {
-            self.release(conn, zxid);
+        if let Some(conn) = self.reattached_waiters.remove(&zxid) {
+            self.complete_write(conn, zxid);
         }
         changes.clear();
         stats.clear();
-        self.changed = changes;
-        self.stats = stats;
-        said
+        self.changes_buf = changes;
+        self.stats_buf = stats;
+        txn_digest
     }
 
-    /// Moves a connection behind those that became dirty after the first `told`. Whoever made a change is sent its answer, and events
+    /// Moves a connection behind those that became dirty after the first `dirty_start`. Whoever made a change is sent its answer, and events
     /// of its own, after the others are told: one of them may wait for a lock that was let go.
-    fn send_last(&mut self, conn: ConnId, told: usize) {
-        let others = &mut self.dirty[told..];
-        if let Some(at) = others.iter().position(|other| *other == conn) {
-            others[at..].rotate_left(1);
+    fn move_to_dirty_tail(&mut self, conn: ConnId, dirty_start: usize) {
+        let others = &mut self.dirty[dirty_start..];
+        if let Some(index) = others.iter().position(|other| *other == conn) {
+            others[index..].rotate_left(1);
         }
     }
 
     /// The first unanswered request of a connection was answered. Lets the next ones go on.
-    fn release(&mut self, conn: ConnId, zxid: Zxid) {
+    fn complete_write(&mut self, conn: ConnId, zxid: Zxid) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
         // A connection that was closed meanwhile has an empty queue. Otherwise the head is this write, or replies would leave
         // in another order than the requests came.
         debug_assert!(
-            !state.queue.has_request(),
+            !state.queue.has_ready_request(),
             "{zxid} is answered, and {:?} came before it",
             state.queue.front()
         );
-        let is_it = match state.queue.front() {
-            Some(Item::Write(of)) => *of == zxid,
+        let is_head = match state.queue.front() {
+            Some(QueueItem::Write(head_zxid)) => *head_zxid == zxid,
             // It was looked at before it was answered.
-            Some(Item::Asked(_)) => true,
+            Some(QueueItem::Leader(_)) => true,
             _ => false,
         };
-        if is_it {
+        if is_head {
             state.queue.pop_front();
-            self.serve_what_waited(conn);
+            self.schedule_queued_requests(conn);
         }
     }
 
     /// The first request of a connection was answered: the next ones may wait for nothing any more.
-    pub(crate) fn serve_what_waited(&mut self, conn: ConnId) {
+    pub(crate) fn schedule_queued_requests(&mut self, conn: ConnId) {
         let state = self.conns.get(&conn);
-        if state.is_some_and(|state| state.queue.has_request()) {
+        if state.is_some_and(|state| state.queue.has_ready_request()) {
             self.ready.push_back(conn);
         }
     }
@@ -236,18 +237,18 @@ impl Replica {
 /// Applies an operation of a transaction as it was prepared; returns the Stat it is answered with.
 fn apply_operation(
     tree: &mut DataTree,
-    records: &Outstanding,
-    pending: &Pending,
-    operation: &Operation,
+    changes: &OutstandingChanges,
+    pending: &PendingTxn,
+    operation: &PreparedOp,
     watched: Option<&mut Vec<Change>>,
 ) -> Option<Stat> {
     let TxnHeader { zxid, time, .. } = pending.header;
-    let bytes = |place: &Option<Range<usize>>| {
-        let place = place.as_ref()?;
-        Some(&pending.payload[place.start..place.end])
+    let bytes = |range: &Option<Range<usize>>| {
+        let range = range.as_ref()?;
+        Some(&pending.payload[range.start..range.end])
     };
     match operation {
-        Operation::Create {
+        PreparedOp::Create {
             op,
             slot,
             data,
@@ -255,7 +256,7 @@ fn apply_operation(
             owner,
             parent_cversion,
         } => {
-            let (path, hash) = records.path(*slot);
+            let (path, hash) = changes.path(*slot);
             let new = NewNode {
                 path,
                 hash,
@@ -268,22 +269,22 @@ fn apply_operation(
             // A plain create is answered with its path alone.
             (*op != OpCode::CREATE).then(|| tree.stat(id))
         }
-        Operation::Delete { slot } => {
-            tree.delete(records.path(*slot).0, zxid, watched);
+        PreparedOp::Delete { slot } => {
+            tree.delete(changes.path(*slot).0, zxid, watched);
             None
         }
-        Operation::SetData {
+        PreparedOp::SetData {
             slot,
             data,
             version,
         } => {
-            let path = records.path(*slot).0;
+            let path = changes.path(*slot).0;
             tree.set_data(zxid, time, path, bytes(data), *version, watched)
                 .map(|id| tree.stat(id))
         }
-        Operation::SetAcl { slot, acl, version } => tree
-            .set_acl(records.path(*slot).0, acl.as_deref(), *version)
+        PreparedOp::SetAcl { slot, acl, version } => tree
+            .set_acl(changes.path(*slot).0, acl.as_deref(), *version)
             .map(|id| tree.stat(id)),
-        Operation::Check | Operation::Error(_) | Operation::Logged => None,
+        PreparedOp::Check | PreparedOp::Error(_) | PreparedOp::Encoded => None,
     }
 }

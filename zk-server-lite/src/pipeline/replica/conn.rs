@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::ForwardedRequest;
 use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
 
-use super::watch_ops::Registration;
+use super::watch_ops::PendingSetWatches;
 use crate::pipeline::admin::Latency;
-use crate::pipeline::membership::Share;
+use crate::pipeline::quorum::InFlightGuard;
 use crate::time::Time;
 use crate::tree::acl::ip_identity;
 
@@ -23,7 +23,7 @@ pub enum CloseReason {
     /// Its client has seen transactions that this server does not have.
     ClientAhead,
     /// Its session was refused.
-    SessionRefused,
+    SessionRejected,
     /// Its session was attached by another connection.
     SessionMoved,
     /// Its client closed its session.
@@ -37,13 +37,13 @@ pub enum CloseReason {
     /// An identity was refused.
     AuthFailed,
     /// Its client does not take its events.
-    NotReading,
+    SlowClient,
     /// No member of the ensemble has led for a while.
     NoLeader,
     /// This member leads, and the configuration leaves clients to the others.
-    LeadsOnly,
+    DedicatedLeader,
     /// The ensemble has another state than this member had.
-    Replaced,
+    StateReplaced,
     /// Its session may have moved to another member while this one had no leader.
     OwnershipUnknown,
     /// It pipelined requests on a handshake that may be older than its session's last reconnect.
@@ -52,69 +52,69 @@ pub enum CloseReason {
 
 /// A request that is not answered yet, in the order of arrival.
 #[derive(Debug)]
-pub(crate) enum Item {
+pub(crate) enum QueueItem {
     /// A transaction; answered when it is applied.
     Write(Zxid),
     /// The end of the session, whose transaction is still to come. The connection ends with it.
-    End,
+    CloseSession,
     /// A request that waits for those before it.
     Read(Bytes, Time),
     /// An answer that is known and waits for those before it.
-    Answer(Answer),
+    Reply(ImmediateReply),
     /// A `setWatches` request that is partly done. It is always the first.
-    Registration(Box<Registration>),
+    SetWatches(Box<PendingSetWatches>),
     /// A request to the leader of the ensemble.
-    Asked(Box<Asked>),
+    Leader(Box<LeaderRequest>),
 }
 
 /// A request to the leader of an ensemble.
 #[derive(Debug)]
-pub(crate) struct Asked {
-    pub(crate) what: What,
+pub(crate) struct LeaderRequest {
+    pub(crate) kind: LeaderRequestKind,
     /// The client's number for it.
     pub(crate) xid: Xid,
-    pub(crate) received: Time,
+    pub(crate) received_at: Time,
     /// Whether the present leader has it.
     pub(crate) is_sent: bool,
     /// Its part in what all clients of this member wait for.
-    pub(crate) _share: Share,
+    pub(crate) _in_flight: InFlightGuard,
 }
 
 /// What the leader is asked.
 #[derive(Debug)]
-pub(crate) enum What {
+pub(crate) enum LeaderRequestKind {
     /// For a transaction.
-    Request(ForwardedRequest),
+    Forward(ForwardedRequest),
     /// Whether it still leads: a `sync`, with its number and its body.
     Sync(u64, Bytes),
     /// Whether this session lives, which wants to go on here.
-    Session,
+    Revalidate,
     /// The sync, with its number, that follows a revalidation by Apache ZooKeeper's leader.
-    SessionSync(u64),
+    RevalidateSync(u64),
 }
 
-impl Item {
+impl QueueItem {
     fn bytes(&self) -> usize {
         match self {
             Self::Read(frame, _) => frame.len(),
-            Self::Registration(rest) => rest.bytes(),
-            Self::Asked(asked) => match &asked.what {
-                What::Request(request) => request.body.len(),
-                What::Sync(_, body) => body.len(),
-                What::Session | What::SessionSync(_) => 0,
+            Self::SetWatches(set_watches) => set_watches.bytes(),
+            Self::Leader(leader_request) => match &leader_request.kind {
+                LeaderRequestKind::Forward(request) => request.body.len(),
+                LeaderRequestKind::Sync(_, body) => body.len(),
+                LeaderRequestKind::Revalidate | LeaderRequestKind::RevalidateSync(_) => 0,
             },
-            Self::Write(_) | Self::End | Self::Answer(_) => 0,
+            Self::Write(_) | Self::CloseSession | Self::Reply(_) => 0,
         }
     }
 }
 
 /// An item, and how many bytes its reply may take.
 #[derive(Debug)]
-struct Promised(Item, usize);
+struct QueueEntry(QueueItem, usize);
 
 /// An answer that depends on no node.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ImmediateReply {
     pub(crate) xid: Xid,
     /// `None` for the last transaction applied when it is sent.
     pub(crate) zxid: Option<Zxid>,
@@ -126,95 +126,101 @@ pub(crate) struct Answer {
 
 /// Requests that are not answered yet. Most connections have none, so the queue is allocated only when it is needed.
 #[derive(Debug, Default)]
-pub(crate) struct Queue(Option<Box<Waiting>>);
+pub(crate) struct RequestQueue(Option<Box<QueueInner>>);
 
 #[derive(Debug, Default)]
-struct Waiting {
-    items: VecDeque<Promised>,
+struct QueueInner {
+    items: VecDeque<QueueEntry>,
     /// Bytes of the reads.
     bytes: usize,
     /// Bytes that the replies may take.
-    promised: usize,
+    reserved_bytes: usize,
 }
 
-impl Queue {
+impl RequestQueue {
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |waiting| waiting.items.len())
+        self.0.as_ref().map_or(0, |inner| inner.items.len())
     }
 
     /// Bytes of the reads that wait.
     pub(crate) fn bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, |waiting| waiting.bytes)
+        self.0.as_ref().map_or(0, |inner| inner.bytes)
     }
 
     /// Bytes that the replies may take.
-    pub(crate) fn promised(&self) -> usize {
-        self.0.as_ref().map_or(0, |waiting| waiting.promised)
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |inner| inner.reserved_bytes)
     }
 
-    /// Adds a request whose reply takes no more than `promised` bytes.
-    pub(crate) fn push_back(&mut self, item: Item, promised: usize) {
-        let waiting = self.0.get_or_insert_default();
-        waiting.bytes += item.bytes();
-        waiting.promised += promised;
-        waiting.items.push_back(Promised(item, promised));
+    /// Adds a request whose reply takes no more than `reserved` bytes.
+    pub(crate) fn push_back(&mut self, item: QueueItem, reserved: usize) {
+        let inner = self.0.get_or_insert_default();
+        inner.bytes += item.bytes();
+        inner.reserved_bytes += reserved;
+        inner.items.push_back(QueueEntry(item, reserved));
     }
 
     /// As [`push_back`](Self::push_back), for a request that is begun and not done.
-    pub(crate) fn push_front(&mut self, item: Item, promised: usize) {
-        let waiting = self.0.get_or_insert_default();
-        waiting.bytes += item.bytes();
-        waiting.promised += promised;
-        waiting.items.push_front(Promised(item, promised));
+    pub(crate) fn push_front(&mut self, item: QueueItem, reserved: usize) {
+        let inner = self.0.get_or_insert_default();
+        inner.bytes += item.bytes();
+        inner.reserved_bytes += reserved;
+        inner.items.push_front(QueueEntry(item, reserved));
     }
 
     /// Whether the first is a request that waits for no transaction.
-    pub(crate) fn has_request(&self) -> bool {
-        matches!(self.front(), Some(Item::Read(..) | Item::Answer(_)))
+    pub(crate) fn has_ready_request(&self) -> bool {
+        matches!(
+            self.front(),
+            Some(QueueItem::Read(..) | QueueItem::Reply(_))
+        )
     }
 
-    pub(crate) fn front(&self) -> Option<&Item> {
+    pub(crate) fn front(&self) -> Option<&QueueItem> {
         Some(&self.0.as_ref()?.items.front()?.0)
     }
 
-    pub(crate) fn pop_front(&mut self) -> Option<Item> {
-        let waiting = self.0.as_mut()?;
-        let Promised(item, promised) = waiting.items.pop_front()?;
-        waiting.bytes -= item.bytes();
-        waiting.promised -= promised;
+    pub(crate) fn pop_front(&mut self) -> Option<QueueItem> {
+        let inner = self.0.as_mut()?;
+        let QueueEntry(item, reserved) = inner.items.pop_front()?;
+        inner.bytes -= item.bytes();
+        inner.reserved_bytes -= reserved;
         Some(item)
     }
 
     /// The first, if it is a request to the leader.
-    pub(crate) fn asked(&self) -> Option<&Asked> {
+    pub(crate) fn front_leader_request(&self) -> Option<&LeaderRequest> {
         match self.front() {
-            Some(Item::Asked(asked)) => Some(asked),
+            Some(QueueItem::Leader(leader_request)) => Some(leader_request),
             _ => None,
         }
     }
 
     /// Takes the first, if it is this request to the leader.
-    pub(crate) fn take_asked(&mut self, is_it: impl FnOnce(&Asked) -> bool) -> Option<Asked> {
-        if !self.asked().is_some_and(is_it) {
+    pub(crate) fn pop_leader_request_if(
+        &mut self,
+        predicate: impl FnOnce(&LeaderRequest) -> bool,
+    ) -> Option<LeaderRequest> {
+        if !self.front_leader_request().is_some_and(predicate) {
             return None;
         }
         match self.pop_front() {
-            Some(Item::Asked(asked)) => Some(*asked),
+            Some(QueueItem::Leader(leader_request)) => Some(*leader_request),
             _ => None,
         }
     }
 
     /// The session whose end the leader is asked for, and whether the present leader has the request.
-    pub(crate) fn farewell(&self) -> Option<(SessionId, bool)> {
+    pub(crate) fn pending_close_session(&self) -> Option<(SessionId, bool)> {
         let items = &self.0.as_ref()?.items;
         items.iter().find_map(|item| match &item.0 {
-            Item::Asked(asked) => match &asked.what {
-                What::Request(request) if request.op == OpCode::CLOSE_SESSION => {
-                    Some((request.session, asked.is_sent))
+            QueueItem::Leader(leader_request) => match &leader_request.kind {
+                LeaderRequestKind::Forward(request) if request.op == OpCode::CLOSE_SESSION => {
+                    Some((request.session, leader_request.is_sent))
                 }
                 _ => None,
             },
@@ -223,16 +229,16 @@ impl Queue {
     }
 
     /// Requests that the present leader does not have, and may have now: in order, up to the first that others have to wait for.
-    pub(crate) fn unsent(&mut self) -> impl Iterator<Item = &mut Asked> {
-        let items = self.0.as_mut().map(|waiting| &mut waiting.items);
+    pub(crate) fn sendable_leader_requests(&mut self) -> impl Iterator<Item = &mut LeaderRequest> {
+        let items = self.0.as_mut().map(|inner| &mut inner.items);
         let first = items.as_ref().map_or(0, |items| {
             // What is sent comes first, so the search from the end is short.
-            let is_sent = |item: &Promised| match &item.0 {
-                Item::Asked(asked) => asked.is_sent,
+            let is_sent = |item: &QueueEntry| match &item.0 {
+                QueueItem::Leader(leader_request) => leader_request.is_sent,
                 _ => false,
             };
-            let sent = items.iter().rposition(is_sent);
-            match sent {
+            let last_sent = items.iter().rposition(is_sent);
+            match last_sent {
                 Some(last) if is_barrier(&items[last].0) => items.len(),
                 Some(last) => last + 1,
                 None => 0,
@@ -241,24 +247,24 @@ impl Queue {
         let rest = items
             .into_iter()
             .flat_map(move |items| items.range_mut(first..));
-        let asked = rest.filter_map(|item| match &mut item.0 {
-            Item::Asked(asked) => Some(&mut **asked),
+        let leader_request = rest.filter_map(|item| match &mut item.0 {
+            QueueItem::Leader(leader_request) => Some(&mut **leader_request),
             _ => None,
         });
-        let mut waits = false;
-        asked.take_while(move |asked| {
-            let before = waits;
-            waits |= !matches!(asked.what, What::Request(_));
-            !before
+        let mut after_barrier = false;
+        leader_request.take_while(move |leader_request| {
+            let is_blocked = after_barrier;
+            after_barrier |= !matches!(leader_request.kind, LeaderRequestKind::Forward(_));
+            !is_blocked
         })
     }
 
     /// There is another leader, who has nothing of it.
-    pub(crate) fn unask(&mut self) {
-        let items = self.0.iter_mut().flat_map(|waiting| &mut waiting.items);
+    pub(crate) fn mark_all_unsent(&mut self) {
+        let items = self.0.iter_mut().flat_map(|inner| &mut inner.items);
         for item in items {
-            if let Item::Asked(asked) = &mut item.0 {
-                asked.is_sent = false;
+            if let QueueItem::Leader(leader_request) = &mut item.0 {
+                leader_request.is_sent = false;
             }
         }
     }
@@ -270,8 +276,8 @@ impl Queue {
 }
 
 /// Whether what comes behind it is sent when it is answered: on a leader, a later transaction could overtake it.
-fn is_barrier(item: &Item) -> bool {
-    matches!(item, Item::Asked(asked) if !matches!(asked.what, What::Request(_)))
+fn is_barrier(item: &QueueItem) -> bool {
+    matches!(item, QueueItem::Leader(leader_request) if !matches!(leader_request.kind, LeaderRequestKind::Forward(_)))
 }
 
 #[derive(Debug)]
@@ -280,7 +286,7 @@ pub(crate) struct Conn {
     session: SessionId,
     /// The negotiated timeout in milliseconds; meaningful with a session.
     pub(crate) timeout_ms: i32,
-    pub(crate) handshaken: bool,
+    pub(crate) connect_received: bool,
     /// The handshake's `lastZxidSeen`.
     pub(crate) last_zxid_seen: Zxid,
     /// Whether the client sent more without waiting for the connect response.
@@ -291,21 +297,21 @@ pub(crate) struct Conn {
     pub(crate) wants_read_only: bool,
     /// The identities of the client: its address, and those that it added. Connections from the same address share the list.
     pub(crate) ids: Arc<[Id]>,
-    pub(crate) queue: Queue,
+    pub(crate) queue: RequestQueue,
     /// Whether an answer in the queue ends the connection. Later requests are ignored.
-    pub(crate) ending: bool,
+    pub(crate) is_closing: bool,
     pub(crate) out: BytesMut,
     /// Bytes of `out` that are events, since it was empty: these cannot wait.
-    pub(crate) events: usize,
+    pub(crate) event_bytes: usize,
     /// Bytes that the driver took from `out` and could not send yet.
-    pub(crate) unsent: usize,
+    pub(crate) unsent_bytes: usize,
     pub(crate) dirty: bool,
-    pub(crate) close: Option<CloseReason>,
+    pub(crate) close_reason: Option<CloseReason>,
     /// The last write it asked for.
     pub(crate) last_write: Zxid,
     /// The number of the last notification that this connection was told of.
-    pub(crate) notified: u64,
-    pub(crate) since: Time,
+    pub(crate) last_notification_seq: u64,
+    pub(crate) established: Time,
     pub(crate) received: u64,
     pub(crate) sent: u64,
     pub(crate) last_op: OpCode,
@@ -321,22 +327,22 @@ impl Conn {
         Self {
             session: SessionId(0),
             timeout_ms: 0,
-            handshaken: false,
+            connect_received: false,
             last_zxid_seen: Zxid(0),
             is_pipelined: false,
             may_be_stale: false,
             wants_read_only: false,
             ids,
-            queue: Queue::default(),
-            ending: false,
+            queue: RequestQueue::default(),
+            is_closing: false,
             out: BytesMut::new(),
-            events: 0,
-            unsent: 0,
+            event_bytes: 0,
+            unsent_bytes: 0,
             dirty: false,
-            close: None,
+            close_reason: None,
             last_write: Zxid(0),
-            notified: 0,
-            since: now,
+            last_notification_seq: 0,
+            established: now,
             received: 0,
             sent: 0,
             last_op: OpCode::NOTIFICATION,
@@ -354,8 +360,11 @@ impl Conn {
 
     /// Returns whether a handshake for an existing session waits for the leader.
     pub(crate) fn is_reattaching(&self) -> bool {
-        let asked = self.queue.asked().map(|asked| &asked.what);
-        matches!(asked, Some(What::Session | What::SessionSync(_)))
+        let kind = self.queue.front_leader_request().map(|kind| &kind.kind);
+        matches!(
+            kind,
+            Some(LeaderRequestKind::Revalidate | LeaderRequestKind::RevalidateSync(_))
+        )
     }
 
     pub(crate) fn set_session(&mut self, session: SessionId) {
@@ -365,27 +374,27 @@ impl Conn {
 
 /// What connections are by their address alone: one list for all of the same address.
 #[derive(Debug, Default)]
-pub(crate) struct Addresses {
-    lists: BTreeMap<IpAddr, Arc<[Id]>>,
+pub(crate) struct IpIdentityCache {
+    by_addr: BTreeMap<IpAddr, Arc<[Id]>>,
     /// How many may be there before those that nobody uses are looked for.
-    room: usize,
+    prune_threshold: usize,
 }
 
-impl Addresses {
+impl IpIdentityCache {
     /// Lists kept without looking whether they are used.
-    const ROOM: usize = 64;
+    const MIN_PRUNE_THRESHOLD: usize = 64;
 
     pub(crate) fn identities(&mut self, peer: IpAddr) -> Arc<[Id]> {
-        if self.lists.len() >= self.room {
-            self.lists.retain(|_, list| Arc::strong_count(list) > 1);
+        if self.by_addr.len() >= self.prune_threshold {
+            self.by_addr.retain(|_, ids| Arc::strong_count(ids) > 1);
             // Not again before as many came as there are, so the search costs each of them a constant.
-            self.room = (2 * self.lists.len()).max(Self::ROOM);
+            self.prune_threshold = (2 * self.by_addr.len()).max(Self::MIN_PRUNE_THRESHOLD);
         }
-        let list = self
-            .lists
+        let ids = self
+            .by_addr
             .entry(peer)
             .or_insert_with(|| [ip_identity(peer)].into());
-        Arc::clone(list)
+        Arc::clone(ids)
     }
 }
 
@@ -396,15 +405,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_one_list_as_long_as_somebody_uses_it() {
-        let mut addresses = Addresses::default();
+    fn ip_identity_is_shared_while_in_use_and_pruned_afterwards() {
+        let mut cache = IpIdentityCache::default();
         let address = |number: u32| IpAddr::V4(Ipv4Addr::from_bits(number));
-        let kept = addresses.identities(address(0));
+        let kept = cache.identities(address(0));
         for number in 1..10_000 {
-            let ids = addresses.identities(address(number));
+            let ids = cache.identities(address(number));
             assert_eq!(ids[0].id, address(number).to_string());
         }
-        assert!(addresses.lists.len() <= Addresses::ROOM);
-        assert!(Arc::ptr_eq(&kept, &addresses.identities(address(0))));
+        assert!(cache.by_addr.len() <= IpIdentityCache::MIN_PRUNE_THRESHOLD);
+        assert!(Arc::ptr_eq(&kept, &cache.identities(address(0))));
     }
 }

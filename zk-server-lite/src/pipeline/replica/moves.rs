@@ -14,7 +14,7 @@ pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 
 /// The last two moves of each session that has reconnected.
 #[derive(Debug, Default)]
-pub(crate) struct Moves {
+pub(crate) struct SessionMoves {
     /// The epoch of this member's latest role, if its leader was ours and so logged moves. In other
     /// epochs, any transaction of a session may have come from a new connection.
     pub(crate) logged_epoch: Option<u32>,
@@ -23,7 +23,7 @@ pub(crate) struct Moves {
     latest: BTreeMap<SessionId, [Zxid; 2]>,
 }
 
-impl Moves {
+impl SessionMoves {
     /// Records that a session moved at `zxid`, or may have.
     pub(crate) fn record(&mut self, session: SessionId, zxid: Zxid) {
         let moves = self.latest.entry(session).or_default();
@@ -31,7 +31,7 @@ impl Moves {
     }
 
     /// Returns the zxid that a completing handshake must have seen to be the session's newest.
-    pub(crate) fn threshold(&self, session: SessionId) -> Zxid {
+    pub(crate) fn min_zxid_seen(&self, session: SessionId) -> Zxid {
         let [previous, last] = self.latest.get(&session).copied().unwrap_or_default();
         // If moves are logged, the last one is that handshake's own.
         self.floor.max(self.logged_epoch.map_or(last, |_| previous))

@@ -15,21 +15,21 @@ use zk_proto::{ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 
 use super::Replica;
 use super::conn::CloseReason;
-use super::reply::{Nothing, count_reply};
+use super::reply::{EmptyBody, count_reply};
 use crate::pipeline::ConnId;
-use crate::pipeline::work::MOST_OF_A_REQUEST;
+use crate::pipeline::work::MAX_WORK_ITEMS_PER_REQUEST;
 use crate::time::Time;
 use crate::tree::acl::AclId;
-use crate::tree::watches::{Modes, Table};
+use crate::tree::watches::{TableKind, WatchModes};
 use crate::tree::{DataTree, NodeId, acl};
 
 impl Replica {
     /// Answers one request that makes no transaction. Its session is ending if it does not `live`.
-    pub(crate) fn read(
+    pub(crate) fn handle_read(
         &mut self,
         conn: ConnId,
         frame: &Bytes,
-        lives: bool,
+        is_session_alive: bool,
         received: Time,
         now: Time,
     ) {
@@ -37,28 +37,28 @@ impl Replica {
         let Ok(header) = RequestHeader::decode(&mut reader) else {
             return;
         };
-        self.answered(conn, header.op, received, now);
-        self.notify_first(conn);
-        let outcome = if lives {
-            self.serve(conn, header, &mut reader)
+        self.record_latency(conn, header.op, received, now);
+        self.flush_notifications(conn);
+        let outcome = if is_session_alive {
+            self.execute_read(conn, header, &mut reader)
         } else {
             Err(ErrorCode::SESSION_EXPIRED)
         };
         if let Err(err) = outcome {
             let zxid = self.tree.last_zxid();
-            self.reply(
+            self.send_reply(
                 conn,
                 ReplyHeader {
                     xid: header.xid,
                     zxid,
                     err,
                 },
-                &Nothing,
+                &EmptyBody,
             );
         }
     }
 
-    fn serve(
+    fn execute_read(
         &mut self,
         conn: ConnId,
         header: RequestHeader,
@@ -70,82 +70,89 @@ impl Replica {
             err: ErrorCode::OK,
         };
         match header.op {
-            OpCode::PING => self.reply(
+            OpCode::PING => self.send_reply(
                 conn,
                 ReplyHeader {
                     xid: Xid::PING,
                     ..ok
                 },
-                &Nothing,
+                &EmptyBody,
             ),
             OpCode::EXISTS => {
-                let request: PathWatchRequest<'_> = body(reader)?;
+                let request: PathWatchRequest<'_> = decode_body(reader)?;
                 let path = request.path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
                 if path.contains('\0') {
                     return Err(ErrorCode::BAD_ARGUMENTS);
                 }
                 let found = self.tree.find(path);
                 if let Some(id) = found {
-                    self.may(conn, id, Perms::READ)?;
+                    self.check_acl(conn, id, Perms::READ)?;
                 }
                 // The watch stays also when there is no node: it waits for one.
                 if request.watch {
-                    self.watches.add(conn, Table::Data, path, Modes::STANDARD);
+                    self.watches
+                        .add(conn, TableKind::Data, path, WatchModes::STANDARD);
                 }
                 let stat = self.tree.stat(found.ok_or(ErrorCode::NO_NODE)?);
-                self.reply(conn, ok, &StatResponse { stat });
+                self.send_reply(conn, ok, &StatResponse { stat });
             }
             OpCode::GET_DATA => {
-                let request: PathWatchRequest<'_> = body(reader)?;
-                let (path, id) = self.readable(conn, &request.path)?;
-                self.reply_from_tree(conn, ok, self.longest_reply(), |tree, room| {
-                    room.data_and_stat(tree, id)
+                let request: PathWatchRequest<'_> = decode_body(reader)?;
+                let (path, id) = self.find_readable(conn, &request.path)?;
+                self.reply_from_tree(conn, ok, self.max_reply_bytes(), |tree, writer| {
+                    writer.put_data_and_stat(tree, id)
                 })?;
                 if request.watch {
-                    self.watches.add(conn, Table::Data, path, Modes::STANDARD);
+                    self.watches
+                        .add(conn, TableKind::Data, path, WatchModes::STANDARD);
                 }
             }
             OpCode::GET_CHILDREN | OpCode::GET_CHILDREN2 => {
-                let request: PathWatchRequest<'_> = body(reader)?;
-                let (path, id) = self.readable(conn, &request.path)?;
-                self.reply_from_tree(conn, ok, self.longest_reply(), |tree, room| {
-                    room.children(tree, id)?;
+                let request: PathWatchRequest<'_> = decode_body(reader)?;
+                let (path, id) = self.find_readable(conn, &request.path)?;
+                self.reply_from_tree(conn, ok, self.max_reply_bytes(), |tree, writer| {
+                    writer.put_children(tree, id)?;
                     match header.op {
-                        OpCode::GET_CHILDREN2 => room.stat(tree, id),
+                        OpCode::GET_CHILDREN2 => writer.put_stat(tree, id),
                         _ => Ok(()),
                     }
                 })?;
                 if request.watch {
-                    self.watches.add(conn, Table::Child, path, Modes::STANDARD);
+                    self.watches
+                        .add(conn, TableKind::Child, path, WatchModes::STANDARD);
                 }
             }
             OpCode::GET_ACL => {
-                let request: PathRequest<'_> = body(reader)?;
+                let request: PathRequest<'_> = decode_body(reader)?;
                 let path = request.path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
                 let id = self.tree.find(path).ok_or(ErrorCode::NO_NODE)?;
-                self.may(conn, id, Perms::READ | Perms::ADMIN)?;
+                self.check_acl(conn, id, Perms::READ | Perms::ADMIN)?;
                 let list = self.tree.acl(id);
-                let shown = match self.may(conn, id, Perms::ADMIN) {
+                let visible_acl = match self.check_acl(conn, id, Perms::ADMIN) {
                     Ok(()) => list.to_vec(),
                     Err(_) => acl::masked(&list),
                 };
                 let stat = self.tree.stat(id);
-                self.reply(
+                self.send_reply(
                     conn,
                     ok,
                     &AclResponse {
-                        acl: Some(shown),
+                        acl: Some(visible_acl),
                         stat,
                     },
                 );
             }
             OpCode::GET_ALL_CHILDREN_NUMBER => {
-                let request: PathRequest<'_> = body(reader)?;
-                let (path, id) = self.readable(conn, &request.path)?;
-                let below = self.tree.descendants(id);
+                let request: PathRequest<'_> = decode_body(reader)?;
+                let (path, id) = self.find_readable(conn, &request.path)?;
+                let descendants = self.tree.descendants(id);
                 // Java counts the root itself under its other name.
-                let total = if path.is_empty() { below + 1 } else { below };
-                self.reply(
+                let total = if path.is_empty() {
+                    descendants + 1
+                } else {
+                    descendants
+                };
+                self.send_reply(
                     conn,
                     ok,
                     &TotalResponse {
@@ -155,28 +162,28 @@ impl Replica {
             }
             OpCode::SYNC => {
                 // A standalone server is always up to date; whatever the path, it is given back.
-                let request: PathRequest<'_> = body(reader)?;
-                self.reply(conn, ok, &PathResponse { path: request.path });
+                let request: PathRequest<'_> = decode_body(reader)?;
+                self.send_reply(conn, ok, &PathResponse { path: request.path });
             }
             OpCode::GET_EPHEMERALS => {
-                let request: PathRequest<'_> = body(reader)?;
+                let request: PathRequest<'_> = decode_body(reader)?;
                 let prefix = request.path.or_empty();
-                let all = prefix.trim().is_empty() || prefix == "/";
+                let matches_all = prefix.trim().is_empty() || prefix == "/";
                 let session = self
                     .conns
                     .get(&conn)
                     .and_then(|state| state.session())
                     .unwrap_or_default();
                 // Only those that begin so are looked at: a session may have very many others.
-                let prefix = if all { "" } else { prefix };
-                let mut seen = 0;
-                let answered =
-                    self.reply_from_tree(conn, ok, self.longest_reply(), |tree, room| {
-                        let paths = tree.ephemerals_below(session, prefix);
-                        room.texts(paths.inspect(|_| seen += 1))
+                let prefix = if matches_all { "" } else { prefix };
+                let mut visited = 0;
+                let result =
+                    self.reply_from_tree(conn, ok, self.max_reply_bytes(), |tree, writer| {
+                        let paths = tree.ephemerals_with_prefix(session, prefix);
+                        writer.put_strings(paths.inspect(|_| visited += 1))
                     });
-                self.work.add(seen, 0);
-                answered?;
+                self.work.add(visited, 0);
+                result?;
             }
             OpCode::WHO_AM_I => {
                 let ids = self.ids(conn);
@@ -187,7 +194,7 @@ impl Replica {
                         _ => id.id.as_ref().into(),
                     },
                 });
-                self.reply(
+                self.send_reply(
                     conn,
                     ok,
                     &WhoAmIResponse {
@@ -200,7 +207,7 @@ impl Replica {
             OpCode::ADD_WATCH => self.add_watch(conn, ok, reader)?,
             OpCode::CHECK_WATCHES | OpCode::REMOVE_WATCHES => {
                 self.check_or_remove_watches(conn, header, reader)?;
-                self.reply(conn, ok, &Nothing);
+                self.send_reply(conn, ok, &EmptyBody);
             }
             _ => {
                 let header = ReplyHeader {
@@ -208,7 +215,7 @@ impl Replica {
                     zxid: Zxid(-1),
                     err: ErrorCode::UNIMPLEMENTED,
                 };
-                self.reply(conn, header, &Nothing);
+                self.send_reply(conn, header, &EmptyBody);
                 self.close(conn, CloseReason::UnknownOperation);
             }
         }
@@ -216,25 +223,30 @@ impl Replica {
     }
 
     /// A node the connection may read.
-    fn readable<'p>(
+    fn find_readable<'p>(
         &mut self,
         conn: ConnId,
         path: &'p Ustring<'_>,
     ) -> Result<(&'p str, NodeId), ErrorCode> {
         let path = path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
         let id = self.tree.find(path).ok_or(ErrorCode::NO_NODE)?;
-        self.may(conn, id, Perms::READ)?;
+        self.check_acl(conn, id, Perms::READ)?;
         Ok((path, id))
     }
 
-    pub(super) fn may(&mut self, conn: ConnId, id: NodeId, needed: Perms) -> Result<(), ErrorCode> {
+    pub(super) fn check_acl(
+        &mut self,
+        conn: ConnId,
+        id: NodeId,
+        needed: Perms,
+    ) -> Result<(), ErrorCode> {
         let acl = self.tree.node(id).acl();
         if self.config.skip_acl || acl == AclId::OPEN {
             return Ok(());
         }
         let ids = self.conns.get(&conn).map_or(&[][..], |state| &state.ids);
         let acls = self.tree.acls();
-        self.work.add_access(acls.length(acl), ids.len());
+        self.work.add_acl_check(acls.entry_count(acl), ids.len());
         if acls.allows(acl, needed, ids) {
             Ok(())
         } else {
@@ -249,13 +261,13 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Answers with what `body` writes from the tree, straight into the connection's output: `most` bytes at most.
+    /// Answers with what `body` writes from the tree, straight into the connection's output: `max_len` bytes at most.
     fn reply_from_tree(
         &mut self,
         conn: ConnId,
         header: ReplyHeader,
-        most: usize,
-        body: impl FnOnce(&DataTree, &mut Room<'_>) -> Result<(), ErrorCode>,
+        max_len: usize,
+        body: impl FnOnce(&DataTree, &mut ReplyWriter<'_>) -> Result<(), ErrorCode>,
     ) -> Result<(), ErrorCode> {
         let Some(state) = self.conns.get_mut(&conn) else {
             return Ok(());
@@ -263,11 +275,11 @@ impl Replica {
         let start = state.out.len();
         let mark = begin_frame(&mut state.out);
         header.encode(&mut state.out);
-        let mut room = Room {
+        let mut writer = ReplyWriter {
             out: &mut state.out,
-            end: start + most,
+            limit: start + max_len,
         };
-        if let Err(code) = body(&self.tree, &mut room) {
+        if let Err(code) = body(&self.tree, &mut writer) {
             state.out.truncate(start);
             return Err(code);
         }
@@ -284,7 +296,7 @@ impl Replica {
         ok: ReplyHeader,
         reader: &mut Reader<'_>,
     ) -> Result<(), ErrorCode> {
-        let request: MultiRequest<'_> = body(reader)?;
+        let request: MultiRequest<'_> = decode_body(reader)?;
         if request.ops.iter().any(|op| !op.is_read()) {
             // Reads and writes together are no list that Java can read.
             if request.ops.iter().any(MultiOp::is_read) {
@@ -295,31 +307,31 @@ impl Replica {
                 err: ErrorCode::MARSHALLING_ERROR,
                 ..ok
             };
-            self.reply(conn, header, &MultiReadEnd);
+            self.send_reply(conn, header, &MultiReadEnd);
             return Ok(());
         }
-        let begun = self.work;
+        let work_at_start = self.work;
         let mut results = Vec::with_capacity(request.ops.len());
         for op in &request.ops {
             let (MultiOp::GetData(read) | MultiOp::GetChildren(read)) = op else {
                 continue;
             };
-            let found = self.readable(conn, &read.path).map(|(_, id)| id);
+            let found = self.find_readable(conn, &read.path).map(|(_, id)| id);
             results.push((op.op(), found));
             self.work.add(1, 0);
-            if self.work.since(begun).items > MOST_OF_A_REQUEST {
+            if self.work.since(work_at_start).items > MAX_WORK_ITEMS_PER_REQUEST {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
         }
         // Reads that can be asked for one by one get no more room together than those have.
-        let most = self.window().max(self.config.max_txn);
-        self.reply_from_tree(conn, ok, most, |tree, room| {
+        let max_len = self.window_bytes().max(self.config.max_txn_bytes);
+        self.reply_from_tree(conn, ok, max_len, |tree, writer| {
             for (op, node) in results {
-                room.need(MULTI_HEADER)?;
+                writer.check_capacity(MULTI_HEADER_LEN)?;
                 let id = match node {
                     Ok(id) => id,
                     Err(code) => {
-                        MultiResult::Error(code).encode(room.out);
+                        MultiResult::Error(code).encode(writer.out);
                         continue;
                     }
                 };
@@ -328,76 +340,79 @@ impl Replica {
                     done: false,
                     err: ErrorCode::OK,
                 }
-                .encode(room.out);
+                .encode(writer.out);
                 match op {
-                    OpCode::GET_DATA => room.data_and_stat(tree, id)?,
-                    _ => room.children(tree, id)?,
+                    OpCode::GET_DATA => writer.put_data_and_stat(tree, id)?,
+                    _ => writer.put_children(tree, id)?,
                 }
             }
-            room.need(MULTI_HEADER)?;
-            put_multi_end(room.out);
+            writer.check_capacity(MULTI_HEADER_LEN)?;
+            put_multi_end(writer.out);
             Ok(())
         })
     }
 }
 
 /// What a result of a multi begins with, the whole of one that failed, or the end behind the last.
-const MULTI_HEADER: usize = 13;
+const MULTI_HEADER_LEN: usize = 13;
 /// The metadata of a node.
-const STAT: usize = 68;
+const STAT_LEN: usize = 68;
 
 /// The end of an output, as far as a reply may go.
-struct Room<'a> {
+struct ReplyWriter<'a> {
     out: &'a mut BytesMut,
-    end: usize,
+    limit: usize,
 }
 
-impl Room<'_> {
+impl ReplyWriter<'_> {
     /// Refuses a reply that would be longer than it may with so many more bytes.
-    fn need(&self, more: usize) -> Result<(), ErrorCode> {
-        if self.out.len().saturating_add(more) > self.end {
+    fn check_capacity(&self, additional: usize) -> Result<(), ErrorCode> {
+        if self.out.len().saturating_add(additional) > self.limit {
             return Err(ErrorCode::MARSHALLING_ERROR);
         }
         Ok(())
     }
 
-    fn data_and_stat(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
+    fn put_data_and_stat(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
         let data = tree.node(id).data();
-        self.need(4 + data.map_or(0, <[u8]>::len))?;
+        self.check_capacity(4 + data.map_or(0, <[u8]>::len))?;
         put_buffer(self.out, data);
-        self.stat(tree, id)
+        self.put_stat(tree, id)
     }
 
-    fn stat(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
-        self.need(STAT)?;
+    fn put_stat(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
+        self.check_capacity(STAT_LEN)?;
         tree.stat(id).encode(self.out);
         Ok(())
     }
 
-    fn children(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
+    fn put_children(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
         // Each takes a length and at least a byte: most of what is too long is so at first sight.
-        self.need(tree.node(id).child_count() as usize * 5)?;
-        self.texts(tree.children(id))
+        self.check_capacity(tree.node(id).child_count() as usize * 5)?;
+        self.put_strings(tree.children(id))
     }
 
     /// A list of texts.
-    fn texts<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), ErrorCode> {
-        self.need(4)?;
-        let at = self.out.len();
+    fn put_strings<'t>(
+        &mut self,
+        put_strings: impl Iterator<Item = &'t str>,
+    ) -> Result<(), ErrorCode> {
+        self.check_capacity(4)?;
+        let count_offset = self.out.len();
         put_count(self.out, 0);
         let mut count: u32 = 0;
-        for text in texts {
-            self.need(4 + text.len())?;
-            put_ustring(self.out, Some(text));
+        for string in put_strings {
+            self.check_capacity(4 + string.len())?;
+            put_ustring(self.out, Some(string));
             count += 1;
         }
-        self.out[at..at + 4].copy_from_slice(&count.to_be_bytes());
+        self.out[count_offset..count_offset + 4].copy_from_slice(&count.to_be_bytes());
         Ok(())
     }
 }
 
 /// Decodes a request's body; what does not decode is answered, and the connection goes on.
-pub(crate) fn body<'a, T: Decode<'a>>(reader: &mut Reader<'a>) -> Result<T, ErrorCode> {
+pub(crate) fn decode_body<'a, T: Decode<'a>>(reader: &mut Reader<'a>) -> Result<T, ErrorCode> {
     T::decode(reader).map_err(|_| ErrorCode::MARSHALLING_ERROR)
 }
 

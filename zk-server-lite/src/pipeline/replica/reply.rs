@@ -10,7 +10,7 @@ use zk_proto::session::{AuthPacket, ConnectResponse, Password, ReplyHeader};
 use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
 
 use super::Replica;
-use super::conn::{Answer, CloseReason, Conn, Item};
+use super::conn::{CloseReason, Conn, ImmediateReply, QueueItem};
 use crate::pipeline::admin::Counters;
 use crate::pipeline::{ConnId, Work};
 use crate::session::password;
@@ -24,37 +24,37 @@ const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 impl Replica {
     /// Sends an answer after those to earlier requests.
-    pub(crate) fn answer_in_turn(&mut self, conn: ConnId, answer: Answer) {
+    pub(crate) fn reply_in_order(&mut self, conn: ConnId, reply: ImmediateReply) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
         if state.queue.is_empty() {
-            self.give(conn, answer);
+            self.send_immediate_reply(conn, reply);
         } else {
-            state.ending |= answer.close.is_some();
-            state.queue.push_back(Item::Answer(answer), 0);
+            state.is_closing |= reply.close.is_some();
+            state.queue.push_back(QueueItem::Reply(reply), 0);
         }
     }
 
-    pub(crate) fn give(&mut self, conn: ConnId, answer: Answer) {
-        self.notify_first(conn);
+    pub(crate) fn send_immediate_reply(&mut self, conn: ConnId, reply: ImmediateReply) {
+        self.flush_notifications(conn);
         let header = ReplyHeader {
-            xid: answer.xid,
-            zxid: answer.zxid.unwrap_or_else(|| self.tree.last_zxid()),
-            err: answer.err,
+            xid: reply.xid,
+            zxid: reply.zxid.unwrap_or_else(|| self.tree.last_zxid()),
+            err: reply.err,
         };
-        self.reply(conn, header, &Raw(answer.body));
-        if let Some(reason) = answer.close {
+        self.send_reply(conn, header, &RawBody(reply.body));
+        if let Some(reason) = reply.close {
             self.close(conn, reason);
         }
     }
 
     /// Identities are added at once; the answer keeps its turn, which is after the answer to the handshake.
-    pub(crate) fn auth(&mut self, conn: ConnId, xid: Xid, reader: &mut Reader<'_>) {
+    pub(crate) fn handle_auth(&mut self, conn: ConnId, xid: Xid, reader: &mut Reader<'_>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
-        let mut answer = Answer {
+        let mut reply = ImmediateReply {
             xid,
             zxid: Some(Zxid(0)),
             err: ErrorCode::OK,
@@ -62,9 +62,9 @@ impl Replica {
             close: None,
         };
         match AuthPacket::decode(reader) {
-            Err(_) => answer.err = ErrorCode::MARSHALLING_ERROR,
+            Err(_) => reply.err = ErrorCode::MARSHALLING_ERROR,
             Ok(packet) => {
-                let known = match packet.scheme.or_empty() {
+                let accepted = match packet.scheme.or_empty() {
                     "digest" if self.config.digest_auth => {
                         let id = acl::digest_identity(packet.auth.as_bytes());
                         let digest = self.config.super_digest.as_ref();
@@ -77,22 +77,22 @@ impl Replica {
                     "ip" => true,
                     _ => false,
                 };
-                if !known {
+                if !accepted {
                     self.counters.auth_failed += 1;
-                    answer.err = ErrorCode::AUTH_FAILED;
-                    answer.close = Some(CloseReason::AuthFailed);
+                    reply.err = ErrorCode::AUTH_FAILED;
+                    reply.close = Some(CloseReason::AuthFailed);
                 }
             }
         }
-        self.answer_in_turn(conn, answer);
+        self.reply_in_order(conn, reply);
     }
 
     /// Appends a reply to a connection's output.
-    pub(crate) fn reply(&mut self, conn: ConnId, header: ReplyHeader, body: &impl Encode) {
+    pub(crate) fn send_reply(&mut self, conn: ConnId, header: ReplyHeader, body: &impl Encode) {
         let Some(state) = self
             .conns
             .get_mut(&conn)
-            .filter(|state| state.close.is_none())
+            .filter(|state| state.close_reason.is_none())
         else {
             return;
         };
@@ -102,7 +102,7 @@ impl Replica {
     }
 
     /// Notes that a request was answered, for the statistics.
-    pub(crate) fn answered(&mut self, conn: ConnId, op: OpCode, received: Time, now: Time) {
+    pub(crate) fn record_latency(&mut self, conn: ConnId, op: OpCode, received: Time, now: Time) {
         let latency = now.since(received).as_millis() as u64;
         self.counters.latency.add(latency);
         if let Some(state) = self.conns.get_mut(&conn) {
@@ -114,7 +114,7 @@ impl Replica {
     }
 
     /// Answers a handshake; `None` refuses it.
-    pub(crate) fn connect_response(&mut self, conn: ConnId, session: Option<SessionId>) {
+    pub(crate) fn send_connect_response(&mut self, conn: ConnId, session: Option<SessionId>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
@@ -149,18 +149,18 @@ impl Replica {
 }
 
 /// Adds identities to those a connection has; false if it has so many that it can only mean harm.
-fn add_identities(ids: &mut Arc<[Id]>, more: impl Iterator<Item = Id>) -> bool {
-    let new: Vec<Id> = more.filter(|id| !ids.contains(id)).collect();
+fn add_identities(ids: &mut Arc<[Id]>, additional: impl Iterator<Item = Id>) -> bool {
+    let new: Vec<Id> = additional.filter(|id| !ids.contains(id)).collect();
     if new.is_empty() {
         return true;
     }
     let all = [&ids[..], &new].concat();
     let bytes: usize = all.iter().map(|id| id.scheme.len() + id.id.len()).sum();
-    let few = all.len() <= MAX_IDENTITIES && bytes <= MAX_IDENTITY_BYTES;
-    if few {
+    let within_limits = all.len() <= MAX_IDENTITIES && bytes <= MAX_IDENTITY_BYTES;
+    if within_limits {
         *ids = all.into();
     }
-    few
+    within_limits
 }
 
 /// Writes a reply frame into a connection's output, and counts it.
@@ -196,16 +196,16 @@ pub(crate) fn count_reply(
 }
 
 /// The body of a reply that has none.
-pub(crate) struct Nothing;
+pub(crate) struct EmptyBody;
 
-impl Encode for Nothing {
+impl Encode for EmptyBody {
     fn encode(&self, _out: &mut BytesMut) {}
 }
 
 /// A body that is encoded already.
-pub(crate) struct Raw<'a>(pub(crate) &'a [u8]);
+pub(crate) struct RawBody<'a>(pub(crate) &'a [u8]);
 
-impl Encode for Raw<'_> {
+impl Encode for RawBody<'_> {
     fn encode(&self, out: &mut BytesMut) {
         out.extend_from_slice(self.0);
     }

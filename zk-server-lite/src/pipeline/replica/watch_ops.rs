@@ -10,11 +10,11 @@ use zk_proto::session::{
 use zk_proto::{DecodeError, ErrorCode, OpCode, Perms, Xid};
 
 use super::Replica;
-use super::conn::Item;
-use super::read::body;
-use super::reply::Nothing;
+use super::conn::QueueItem;
+use super::read::decode_body;
+use super::reply::EmptyBody;
 use crate::pipeline::{Budget, ConnId};
-use crate::tree::watches::{Modes, Table};
+use crate::tree::watches::{TableKind, WatchModes};
 
 impl Replica {
     /// Neither the node's existence nor its access list is looked at: events are filtered one by one.
@@ -24,7 +24,7 @@ impl Replica {
         ok: ReplyHeader,
         reader: &mut Reader<'_>,
     ) -> Result<(), ErrorCode> {
-        let request: AddWatchRequest<'_> = body(reader)?;
+        let request: AddWatchRequest<'_> = decode_body(reader)?;
         let path = request.path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
         let recursive = match request.mode {
             AddWatchMode::PERSISTENT => false,
@@ -32,7 +32,7 @@ impl Replica {
             _ => return Err(ErrorCode::MARSHALLING_ERROR),
         };
         self.watches.add_persistent(conn, path, recursive);
-        self.reply(conn, ok, &ErrorResponse::default());
+        self.send_reply(conn, ok, &ErrorResponse::default());
         Ok(())
     }
 
@@ -42,7 +42,7 @@ impl Replica {
         header: RequestHeader,
         reader: &mut Reader<'_>,
     ) -> Result<(), ErrorCode> {
-        let request: WatcherTypeRequest<'_> = body(reader)?;
+        let request: WatcherTypeRequest<'_> = decode_body(reader)?;
         let path = request.path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
         let kind = request.watcher_type;
         if !(WatcherType::CHILDREN..=WatcherType::PERSISTENT_RECURSIVE).contains(&kind) {
@@ -60,64 +60,64 @@ impl Replica {
         }
     }
 
-    /// Registers a reconnected client's watches: a few at once, and the rest as a [`Registration`].
+    /// Registers a reconnected client's watches: a few at once, and the rest as a [`PendingSetWatches`].
     pub(crate) fn set_watches(
         &mut self,
         conn: ConnId,
         header: RequestHeader,
         reader: &mut Reader<'_>,
     ) -> Result<(), ErrorCode> {
-        let since = reader
+        let relative_zxid = reader
             .long("relativeZxid")
             .map_err(|_| ErrorCode::MARSHALLING_ERROR)?;
         let lists = match header.op {
-            OpCode::SET_WATCHES => &LISTS[..3],
-            _ => &LISTS[..],
+            OpCode::SET_WATCHES => &WATCH_LISTS[..3],
+            _ => &WATCH_LISTS[..],
         };
-        let mut registration = Registration {
+        let mut pending = PendingSetWatches {
             xid: header.xid,
-            since,
+            relative_zxid,
             lists,
             current: None,
             paths: reader.rest(),
         };
         // Nothing is registered of a request that cannot be read to its end.
-        registration
-            .check()
+        pending
+            .validate()
             .map_err(|_| ErrorCode::MARSHALLING_ERROR)?;
-        if !self.register_some(conn, &mut registration) {
+        if !self.register_batch(conn, &mut pending) {
             // A copy: the frame is a piece of a receive buffer that may be much larger.
-            registration.paths = Bytes::copy_from_slice(&registration.paths);
-            let window = self.window();
+            pending.paths = Bytes::copy_from_slice(&pending.paths);
+            let window = self.window_bytes();
             if let Some(state) = self.conns.get_mut(&conn) {
-                let item = Item::Registration(Box::new(registration));
+                let item = QueueItem::SetWatches(Box::new(pending));
                 state.queue.push_front(item, window);
-                self.registering.push_back(conn);
+                self.pending_set_watches.push_back(conn);
             }
         }
         Ok(())
     }
 
     /// Goes on with the setWatches that a connection is at. False if it is at none.
-    pub(crate) fn register(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn resume_set_watches(&mut self, conn: ConnId) -> bool {
         let Some(state) = self.conns.get_mut(&conn) else {
             return false;
         };
-        if !matches!(state.queue.front(), Some(Item::Registration(_))) {
+        if !matches!(state.queue.front(), Some(QueueItem::SetWatches(_))) {
             return false;
         }
-        let Some(Item::Registration(mut registration)) = state.queue.pop_front() else {
+        let Some(QueueItem::SetWatches(mut pending)) = state.queue.pop_front() else {
             return false;
         };
-        self.notify_first(conn);
-        let done = self.register_some(conn, &mut registration);
-        let window = self.window();
+        self.flush_notifications(conn);
+        let done = self.register_batch(conn, &mut pending);
+        let window = self.window_bytes();
         if let Some(state) = self.conns.get_mut(&conn) {
-            if !done && state.close.is_none() {
+            if !done && state.close_reason.is_none() {
                 state
                     .queue
-                    .push_front(Item::Registration(registration), window);
-            } else if state.queue.has_request() {
+                    .push_front(QueueItem::SetWatches(pending), window);
+            } else if state.queue.has_ready_request() {
                 self.ready.push_back(conn);
             }
         }
@@ -127,69 +127,69 @@ impl Replica {
     /// Registers some of the paths. What changed since the zxid the client had seen is told at once, and such a one-shot
     /// watch is not registered again. Persistent watches get no word of what they missed. Answers after the last, and says
     /// whether that was so.
-    fn register_some(&mut self, conn: ConnId, registration: &mut Registration) -> bool {
-        let rest = registration.paths.clone();
+    fn register_batch(&mut self, conn: ConnId, pending: &mut PendingSetWatches) -> bool {
+        let rest = pending.paths.clone();
         let mut reader = Reader::new(&rest, "SetWatches");
         let budget = Budget::new(self.work);
-        for _ in 0..PATHS_AT_ONCE {
+        for _ in 0..PATHS_PER_BATCH {
             // It was read to its end before.
-            let Ok(Some((list, path))) = registration.next(&mut reader) else {
+            let Ok(Some((list, path))) = pending.next_path(&mut reader) else {
                 let header = ReplyHeader {
-                    xid: registration.xid,
+                    xid: pending.xid,
                     zxid: self.tree.last_zxid(),
                     err: ErrorCode::OK,
                 };
-                self.reply(conn, header, &Nothing);
+                self.send_reply(conn, header, &EmptyBody);
                 return true;
             };
             self.work.add(1, 0);
             if let Some(path) = path.as_str() {
-                self.register_path(conn, list, path, registration.since);
+                self.register_path(conn, list, path, pending.relative_zxid);
             }
             // Each path can cost the check of a long ACL.
             if budget.is_spent(self.work) {
                 break;
             }
         }
-        registration.paths = reader.rest();
+        pending.paths = reader.rest();
         false
     }
 
-    fn register_path(&mut self, conn: ConnId, list: List, path: &str, since: i64) {
+    fn register_path(&mut self, conn: ConnId, list: WatchList, path: &str, relative_zxid: i64) {
         let found = self.tree.find(path);
         let node = found.map(|id| &self.tree.node(id).stat);
-        let changed = |zxid: i64, event| (zxid > since).then_some(event);
+        let changed = |zxid: i64, event| (zxid > relative_zxid).then_some(event);
         let missed = match (list, node) {
-            (List::Persistent | List::Recursive, _) => {
-                let recursive = matches!(list, List::Recursive);
+            (WatchList::Persistent | WatchList::Recursive, _) => {
+                let recursive = matches!(list, WatchList::Recursive);
                 return self.watches.add_persistent(conn, path, recursive);
             }
-            (List::Exist, node) => node.map(|_| EventType::NODE_CREATED),
-            (List::Data | List::Child, None) => Some(EventType::NODE_DELETED),
-            (List::Data, Some(stat)) => changed(stat.mzxid, EventType::NODE_DATA_CHANGED),
-            (List::Child, Some(stat)) => changed(stat.pzxid, EventType::NODE_CHILDREN_CHANGED),
+            (WatchList::Exist, node) => node.map(|_| EventType::NODE_CREATED),
+            (WatchList::Data | WatchList::Child, None) => Some(EventType::NODE_DELETED),
+            (WatchList::Data, Some(stat)) => changed(stat.mzxid, EventType::NODE_DATA_CHANGED),
+            (WatchList::Child, Some(stat)) => changed(stat.pzxid, EventType::NODE_CHILDREN_CHANGED),
         };
         let table = match list {
-            List::Child => Table::Child,
-            _ => Table::Data,
+            WatchList::Child => TableKind::Child,
+            _ => TableKind::Data,
         };
         let Some(event) = missed else {
-            return self.watches.add(conn, table, path, Modes::STANDARD);
+            return self.watches.add(conn, table, path, WatchModes::STANDARD);
         };
         // As with a live event, the watch is used up even if the client may not see it
         // (CVE-2026-59739). A missing node has no ACL, and `exists` reveals its absence anyway.
-        if found.is_none_or(|id| self.may(conn, id, Perms::READ).is_ok()) {
-            self.tell_missed(conn, event, path);
+        if found.is_none_or(|id| self.check_acl(conn, id, Perms::READ).is_ok()) {
+            self.notify_missed(conn, event, path);
         }
     }
 }
 
 /// Paths of a setWatches that are registered in one step.
-const PATHS_AT_ONCE: usize = 200;
+const PATHS_PER_BATCH: usize = 200;
 
 /// The lists of a setWatches.
 #[derive(Debug, Clone, Copy)]
-enum List {
+enum WatchList {
     Data,
     Exist,
     Child,
@@ -198,53 +198,53 @@ enum List {
 }
 
 /// Those of setWatches2; the older request has the first three.
-const LISTS: [List; 5] = [
-    List::Data,
-    List::Exist,
-    List::Child,
-    List::Persistent,
-    List::Recursive,
+const WATCH_LISTS: [WatchList; 5] = [
+    WatchList::Data,
+    WatchList::Exist,
+    WatchList::Child,
+    WatchList::Persistent,
+    WatchList::Recursive,
 ];
 
 /// A setWatches as far as it is not worked through. Transactions may come in between: each path is compared with the tree
 /// when it is registered, so no change is missed.
 #[derive(Debug, Clone)]
-pub(crate) struct Registration {
+pub(crate) struct PendingSetWatches {
     xid: Xid,
     /// The zxid the client had seen.
-    since: i64,
+    relative_zxid: i64,
     /// The lists not begun yet.
-    lists: &'static [List],
+    lists: &'static [WatchList],
     /// The one that was begun, and how many of its paths are left.
-    current: Option<(List, i32)>,
+    current: Option<(WatchList, i32)>,
     /// The bytes from there on.
     paths: Bytes,
 }
 
-impl Registration {
+impl PendingSetWatches {
     /// What it keeps in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.paths.len()
     }
 
     /// Whether it can be read to its end.
-    fn check(&self) -> Result<(), DecodeError> {
-        let mut all = self.clone();
+    fn validate(&self) -> Result<(), DecodeError> {
+        let mut probe = self.clone();
         let mut reader = Reader::new(&self.paths, "SetWatches");
-        while all.next(&mut reader)?.is_some() {}
+        while probe.next_path(&mut reader)?.is_some() {}
         Ok(())
     }
 
     /// The next path, with its list.
-    fn next<'a>(
+    fn next_path<'a>(
         &mut self,
         reader: &mut Reader<'a>,
-    ) -> Result<Option<(List, Ustring<'a>)>, DecodeError> {
+    ) -> Result<Option<(WatchList, Ustring<'a>)>, DecodeError> {
         loop {
-            if let Some((list, left)) = &mut self.current
-                && *left > 0
+            if let Some((list, remaining)) = &mut self.current
+                && *remaining > 0
             {
-                *left -= 1;
+                *remaining -= 1;
                 return Ok(Some((*list, reader.ustring("path")?)));
             }
             let Some((next, others)) = self.lists.split_first() else {

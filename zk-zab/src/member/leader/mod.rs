@@ -3,12 +3,12 @@
 //! The rules are in `docs/reference/quorum-protocol.md`, by their names. Here are the stages of an epoch, from its number to the last transaction;
 //! each thing that a leader does for its learners meanwhile has a file.
 
-mod debts;
 mod epoch;
-mod learner;
+mod learner_handler;
+mod learner_sync;
 mod outbox;
 mod requests;
-mod synchronise;
+mod resync;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,69 +16,69 @@ use std::time::Duration;
 use zk_proto::quorum::{QuorumMessage, ServerId};
 use zk_proto::{OpCode, Zxid};
 
-use super::{Ask, Core, Followers, Link, Output, Over, Role};
+use super::{ClientOp, Core, EndReason, LearnerStats, Output, QuorumConnId, Role};
 use crate::disk::Write;
 use crate::history::Txn;
-use debts::Debt;
-use learner::{At, Learner};
-use outbox::Sync;
-use requests::Waiting;
+use learner_handler::{LearnerHandler, LearnerState};
+use outbox::PendingSync;
+use requests::PendingRequest;
+use resync::PendingResync;
 
 /// How often to ask whether learners are there, if `tickTime` does not want it more often.
-const PING: Duration = Duration::from_millis(300);
+const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug)]
 pub(super) struct Leader {
     stage: Stage,
     epoch: u32,
     /// The epoch and the last transaction that this leader was elected with.
-    elected_with: (u32, Zxid),
-    learners: BTreeMap<Link, Learner>,
-    debts: BTreeMap<ServerId, Debt>,
+    state_summary: (u32, Zxid),
+    learners: BTreeMap<QuorumConnId, LearnerHandler>,
+    pending_resyncs: BTreeMap<ServerId, PendingResync>,
     /// When to give up, before the epoch has begun.
     deadline: Duration,
     next_ping: Duration,
     /// Requests and syncs that have no place in the history yet.
-    waiting: VecDeque<Waiting>,
+    pending_requests: VecDeque<PendingRequest>,
     /// Those of own clients that have one.
-    syncs: VecDeque<Sync>,
+    local_syncs: VecDeque<PendingSync>,
     /// The last round of pings, the last one that a quorum has answered, and the one that the last sync waits for.
-    round: u64,
-    confirmed: u64,
-    wanted: u64,
+    ping_round: u64,
+    confirmed_round: u64,
+    required_round: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// Learns which epochs were accepted.
-    Gathering,
+    AwaitFollowerInfo,
     /// Writes the one that it proposes.
-    Accepting,
+    PersistAcceptedEpoch,
     /// Waits for a quorum to accept it.
-    Proposing,
+    AwaitAckEpoch,
     /// Writes that it begins.
-    Beginning,
+    PersistCurrentEpoch,
     /// Waits for a quorum to have the history.
-    Synchronising,
+    AwaitNewLeaderAck,
     Broadcasting,
 }
 
 impl Leader {
     pub(super) fn new(core: &Core, now: Duration) -> Self {
-        let written = core.disk.written();
+        let durable = core.disk.durable();
         Self {
-            stage: Stage::Gathering,
+            stage: Stage::AwaitFollowerInfo,
             epoch: 0,
-            elected_with: (written.current_epoch, written.last),
+            state_summary: (durable.current_epoch, durable.last_zxid),
             learners: BTreeMap::new(),
-            debts: BTreeMap::new(),
-            deadline: now.saturating_add(core.ticks(core.limits.init)),
+            pending_resyncs: BTreeMap::new(),
+            deadline: now.saturating_add(core.ticks(core.timeouts.init_limit)),
             next_ping: now,
-            waiting: VecDeque::new(),
-            syncs: VecDeque::new(),
-            round: 0,
-            confirmed: 0,
-            wanted: 0,
+            pending_requests: VecDeque::new(),
+            local_syncs: VecDeque::new(),
+            ping_round: 0,
+            confirmed_round: 0,
+            required_round: 0,
         }
     }
 
@@ -89,7 +89,7 @@ impl Leader {
         }
     }
 
-    pub(super) fn wakes(&self) -> Duration {
+    pub(super) fn next_deadline(&self) -> Duration {
         match self.stage {
             Stage::Broadcasting => self.next_ping,
             _ => self.deadline,
@@ -97,179 +97,193 @@ impl Leader {
     }
 
     pub(super) fn close(self, core: &mut Core) {
-        for link in self.learners.into_keys() {
-            core.close(link);
+        for conn_id in self.learners.into_keys() {
+            core.close(conn_id);
         }
     }
 
-    pub(super) fn linked(&mut self, now: Duration, link: Link) {
-        self.learners.insert(link, Learner::new(now));
+    pub(super) fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
+        self.learners.insert(conn_id, LearnerHandler::new(now));
     }
 
-    pub(super) fn is_linked(&self, link: Link) -> bool {
-        self.learners.contains_key(&link)
+    pub(super) fn is_connected(&self, conn_id: QuorumConnId) -> bool {
+        self.learners.contains_key(&conn_id)
     }
 
-    pub(super) fn learner_is_ours(&self, link: Link) -> bool {
+    pub(super) fn learner_has_extensions(&self, conn_id: QuorumConnId) -> bool {
         self.learners
-            .get(&link)
-            .is_some_and(|learner| learner.is_ours)
+            .get(&conn_id)
+            .is_some_and(|learner| learner.has_extensions)
     }
 
-    pub(super) fn unlinked(&mut self, core: &mut Core, link: Link) -> Result<(), Over> {
-        if self.learners.remove(&link).is_some() {
-            self.forget(core, link);
+    pub(super) fn on_disconnect(
+        &mut self,
+        core: &mut Core,
+        conn_id: QuorumConnId,
+    ) -> Result<(), EndReason> {
+        if self.learners.remove(&conn_id).is_some() {
+            self.drop_pending_requests(core, conn_id);
         }
-        self.can_begin(core)
+        self.check_epoch_quorum_possible(core)
     }
 
-    fn refuse(&mut self, core: &mut Core, link: Link) {
-        if self.learners.remove(&link).is_some() {
-            core.close(link);
-            self.forget(core, link);
+    fn disconnect(&mut self, core: &mut Core, conn_id: QuorumConnId) {
+        if self.learners.remove(&conn_id).is_some() {
+            core.close(conn_id);
+            self.drop_pending_requests(core, conn_id);
         }
     }
 
-    pub(super) fn followers(&self, core: &Core) -> Followers {
-        let live = self
+    pub(super) fn learner_stats(&self, core: &Core) -> LearnerStats {
+        let serving = self
             .learners
             .values()
-            .filter(|learner| learner.at == At::Live);
+            .filter(|learner| learner.state == LearnerState::Serving);
         let (voters, observers): (Vec<_>, Vec<_>) =
-            live.partition(|learner| core.is_voter(learner.id));
-        let lag = |learner: &&Learner| core.history.after(learner.acked).len() as u64;
-        Followers {
+            serving.partition(|learner| core.is_voter(learner.id));
+        let lag = |learner: &&LearnerHandler| core.history.after(learner.last_acked).len() as u64;
+        LearnerStats {
             learners: self.learners.len(),
-            voters: voters.len(),
-            observers: observers.len(),
-            lag: voters.iter().map(lag).max().unwrap_or_default(),
-            votes: core.ensemble.voters().count(),
+            synced_followers: voters.len(),
+            synced_observers: observers.len(),
+            max_follower_lag: voters.iter().map(lag).max().unwrap_or_default(),
+            voting_members: core.quorum.voters().count(),
         }
     }
 
     /// Whether this member and the learners for which that holds are enough. P5: those without a vote are in no quorum.
-    fn has_quorum(&self, core: &Core, holds: impl Fn(&Learner) -> bool) -> bool {
-        core.ensemble
-            .is_quorum(|id| id == core.me || self.speaks(id, &holds))
+    fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
+        core.quorum
+            .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
     }
 
     /// Whether that holds for a connection of this learner.
-    fn speaks(&self, id: ServerId, holds: impl Fn(&Learner) -> bool) -> bool {
+    fn learner_matches(&self, id: ServerId, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         let mut learners = self.learners.values();
-        learners.any(|learner| learner.id == Some(id) && holds(learner))
+        learners.any(|learner| learner.id == Some(id) && predicate(learner))
     }
 
-    pub(super) fn receive(
+    pub(super) fn on_message(
         &mut self,
         core: &mut Core,
         now: Duration,
-        link: Link,
+        conn_id: QuorumConnId,
         message: QuorumMessage,
-    ) -> Result<(), Over> {
-        let Some(learner) = self.learners.get_mut(&link) else {
+    ) -> Result<(), EndReason> {
+        let Some(learner) = self.learners.get_mut(&conn_id) else {
             return Ok(());
         };
-        learner.heard = now;
-        match (message, learner.at) {
+        learner.last_recv = now;
+        match (message, learner.state) {
             (
                 QuorumMessage::FollowerInfo(accepted, info)
                 | QuorumMessage::ObserverInfo(accepted, info),
-                At::New,
-            ) => return self.greeted(core, link, accepted.epoch(), &info),
-            (QuorumMessage::AckEpoch(last, epoch), At::Known) if self.stage >= Stage::Proposing => {
-                return self.accepted(core, link, last, epoch);
+                LearnerState::New,
+            ) => return self.on_learner_info(core, conn_id, accepted.epoch(), &info),
+            (QuorumMessage::AckEpoch(last_zxid, epoch), LearnerState::Identified)
+                if self.stage >= Stage::AwaitAckEpoch =>
+            {
+                return self.on_ack_epoch(core, conn_id, last_zxid, epoch);
             }
             // H14
-            (QuorumMessage::Ack(zxid), At::Synchronising) if zxid == Zxid::new(self.epoch, 0) => {
-                learner.at = At::Ready;
-                learner.acked = learner.acked.max(learner.outbox.told());
+            (QuorumMessage::Ack(zxid), LearnerState::AwaitNewLeaderAck)
+                if zxid == Zxid::new(self.epoch, 0) =>
+            {
+                learner.state = LearnerState::Synced;
+                learner.last_acked = learner.last_acked.max(learner.outbox.last_sent_commit());
                 // H8
-                if learner.has_image
+                if learner.is_snap_synced
                     && let Some(id) = learner.id
-                    && self.debts.get(&id) == Some(&Debt::Image)
+                    && self.pending_resyncs.get(&id) == Some(&PendingResync::Snapshot)
                 {
-                    self.debts.remove(&id);
+                    self.pending_resyncs.remove(&id);
                 }
-                self.bring_up(core, now, link);
+                self.send_up_to_date(core, now, conn_id);
             }
-            (QuorumMessage::Ack(zxid), at) if at >= At::Synchronising => {
+            (QuorumMessage::Ack(zxid), state) if state >= LearnerState::AwaitNewLeaderAck => {
                 // B3: logs have no gaps, so that the last one speaks for all. Nobody has what was not proposed.
-                learner.acked = learner.acked.max(zxid.min(core.history.last()));
-                learner.progress = now;
+                learner.last_acked = learner.last_acked.max(zxid.min(core.history.last_zxid()));
+                learner.last_progress = now;
             }
-            (QuorumMessage::Request(request), At::Live) => {
-                let ask = match request.op {
-                    OpCode::SYNC => Ask::Sync(0),
-                    _ => Ask::Request(request),
+            (QuorumMessage::Request(request), LearnerState::Serving) => {
+                let op = match request.op {
+                    OpCode::SYNC => ClientOp::Sync(0),
+                    _ => ClientOp::Request(request),
                 };
-                self.ask(core, link, ask);
+                self.submit(core, conn_id, op);
             }
-            (QuorumMessage::Revalidate(session), At::Live) => {
-                self.ask(core, link, Ask::Revalidate(session));
+            (QuorumMessage::Revalidate(session), LearnerState::Serving) => {
+                self.submit(core, conn_id, ClientOp::Revalidate(session));
             }
-            (QuorumMessage::Pong(_, touched), At::Live) => {
-                learner.answered(self.round);
+            (QuorumMessage::Pong(_, touched), LearnerState::Serving) => {
+                learner.on_pong(self.ping_round);
                 if !touched.is_empty() {
                     core.outputs.push_back(Output::Touched(touched));
                 }
             }
             (QuorumMessage::Pong(..) | QuorumMessage::Other(_), _) => {}
-            _ => self.refuse(core, link),
+            _ => self.disconnect(core, conn_id),
         }
         Ok(())
     }
 
-    fn links_at(&self, wanted: impl Fn(At) -> bool) -> Vec<Link> {
-        let links = self.learners.iter();
-        let links = links.filter(|(_, learner)| wanted(learner.at));
-        links.map(|(link, _)| *link).collect()
+    fn conn_ids_where(&self, predicate: impl Fn(LearnerState) -> bool) -> Vec<QuorumConnId> {
+        let matching = self.learners.iter();
+        let matching = matching.filter(|(_, learner)| predicate(learner.state));
+        matching.map(|(conn_id, _)| *conn_id).collect()
     }
 
     /// Does what the disk and the learners have made possible.
-    pub(super) fn go_on(&mut self, core: &mut Core, now: Duration) {
+    pub(super) fn advance(&mut self, core: &mut Core, now: Duration) {
         loop {
-            let written = core.disk.written();
+            let durable = core.disk.durable();
             match self.stage {
-                Stage::Gathering if self.has_quorum(core, |learner| learner.at >= At::Known) => {
+                Stage::AwaitFollowerInfo
+                    if self
+                        .has_quorum(core, |learner| learner.state >= LearnerState::Identified) =>
+                {
                     // P1
-                    let accepted = self.learners.values().map(|learner| learner.accepted);
-                    let accepted = accepted.chain([written.accepted_epoch]).max();
-                    self.epoch = accepted.unwrap_or_default().saturating_add(1);
+                    let accepted_epoch =
+                        self.learners.values().map(|learner| learner.accepted_epoch);
+                    let accepted_epoch = accepted_epoch.chain([durable.accepted_epoch]).max();
+                    self.epoch = accepted_epoch.unwrap_or_default().saturating_add(1);
                     core.write(Write::AcceptedEpoch(self.epoch));
-                    self.stage = Stage::Accepting;
+                    self.stage = Stage::PersistAcceptedEpoch;
                 }
-                Stage::Accepting if written.accepted_epoch == self.epoch => {
-                    self.stage = Stage::Proposing;
-                    for link in self.links_at(|at| at == At::Known) {
-                        self.propose_epoch(core, link);
+                Stage::PersistAcceptedEpoch if durable.accepted_epoch == self.epoch => {
+                    self.stage = Stage::AwaitAckEpoch;
+                    for conn_id in self.conn_ids_where(|state| state == LearnerState::Identified) {
+                        self.send_leader_info(core, conn_id);
                     }
                 }
                 // P2
-                Stage::Proposing if self.has_quorum(core, |learner| learner.counts) => {
+                Stage::AwaitAckEpoch
+                    if self.has_quorum(core, |learner| learner.counts_for_epoch) =>
+                {
                     core.write(Write::CurrentEpoch(self.epoch));
-                    core.end_blank();
-                    self.stage = Stage::Beginning;
+                    core.mark_log_complete();
+                    self.stage = Stage::PersistCurrentEpoch;
                 }
-                Stage::Beginning if written.current_epoch == self.epoch => {
-                    self.stage = Stage::Synchronising;
-                    self.synchronise_all(core);
+                Stage::PersistCurrentEpoch if durable.current_epoch == self.epoch => {
+                    self.stage = Stage::AwaitNewLeaderAck;
+                    self.sync_waiting_learners(core);
                 }
-                Stage::Synchronising
-                    if self.has_quorum(core, |learner| learner.at >= At::Ready) =>
+                Stage::AwaitNewLeaderAck
+                    if self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) =>
                 {
                     // H1
-                    core.deliver(core.history.last());
+                    core.deliver(core.history.last_zxid());
                     self.stage = Stage::Broadcasting;
                     self.next_ping = now;
                     core.outputs.push_back(Output::Role(self.role()));
-                    for link in self.links_at(|at| at == At::Ready) {
-                        self.bring_up(core, now, link);
+                    for conn_id in self.conn_ids_where(|state| state == LearnerState::Synced) {
+                        self.send_up_to_date(core, now, conn_id);
                     }
                 }
                 Stage::Broadcasting => {
                     self.commit(core);
-                    self.synchronise_all(core);
-                    self.answer(core);
+                    self.sync_waiting_learners(core);
+                    self.flush_commits_and_syncs(core);
                     return;
                 }
                 _ => return,
@@ -278,34 +292,36 @@ impl Leader {
     }
 
     /// B3: the last transaction that a quorum has, or one that is committed already.
-    fn agreed(&self, core: &Core) -> Zxid {
-        let own = core.disk.written().last;
-        let acked = self.learners.values().map(|learner| learner.acked);
-        let newer = acked.chain([own]).filter(|last| *last > core.applied);
+    fn quorum_acked_zxid(&self, core: &Core) -> Zxid {
+        let own_durable = core.disk.durable().last_zxid;
+        let acked = self.learners.values().map(|learner| learner.last_acked);
+        let newer = acked
+            .chain([own_durable])
+            .filter(|last| *last > core.last_applied);
         let has_quorum = |last: &Zxid| {
-            core.ensemble.is_quorum(|id| {
-                let is_written = id == core.me && own >= *last;
-                is_written || self.speaks(id, |learner| learner.acked >= *last)
+            core.quorum.is_quorum(|id| {
+                let is_durable = id == core.my_id && own_durable >= *last;
+                is_durable || self.learner_matches(id, |learner| learner.last_acked >= *last)
             })
         };
-        newer.filter(has_quorum).max().unwrap_or(core.applied)
+        newer.filter(has_quorum).max().unwrap_or(core.last_applied)
     }
 
     fn commit(&mut self, core: &mut Core) {
-        let agreed = self.agreed(core);
-        let committed = core.history.after(core.applied);
-        let mut last = core.applied;
-        for Txn { zxid, bytes } in committed.take_while(|txn| txn.zxid <= agreed) {
+        let commit_zxid = self.quorum_acked_zxid(core);
+        let committed = core.history.after(core.last_applied);
+        let mut last = core.last_applied;
+        for Txn { zxid, bytes } in committed.take_while(|txn| txn.zxid <= commit_zxid) {
             last = *zxid;
             for learner in self.learners.values_mut() {
                 // B4
-                let told = if core.is_voter(learner.id) {
+                let message = if core.is_voter(learner.id) {
                     QuorumMessage::Commit(*zxid)
                 } else {
                     QuorumMessage::Inform(*zxid, bytes.clone())
                 };
-                if learner.at >= At::Synchronising {
-                    learner.outbox.committed(*zxid, told);
+                if learner.state >= LearnerState::AwaitNewLeaderAck {
+                    learner.outbox.push_commit(*zxid, message);
                 }
             }
         }
@@ -317,27 +333,27 @@ impl Leader {
         if self.stage != Stage::Broadcasting {
             return None;
         }
-        let last = core.history.last().max(Zxid::new(self.epoch, 0));
+        let last = core.history.last_zxid().max(Zxid::new(self.epoch, 0));
         // B1
         let next = last.counter() + 1;
-        (next <= core.last_counter).then(|| Zxid::new(self.epoch, next))
+        (next <= core.max_zxid_counter).then(|| Zxid::new(self.epoch, next))
     }
 
     pub(super) fn propose(&mut self, core: &mut Core, txn: Txn) {
         // B2
-        for (link, learner) in &self.learners {
-            if learner.at >= At::Synchronising && core.is_voter(learner.id) {
+        for (conn_id, learner) in &self.learners {
+            if learner.state >= LearnerState::AwaitNewLeaderAck && core.is_voter(learner.id) {
                 let Txn { zxid, bytes } = txn.clone();
-                core.send(*link, QuorumMessage::Proposal(zxid, bytes));
+                core.send(*conn_id, QuorumMessage::Proposal(zxid, bytes));
             }
         }
         let bytes = txn.bytes.clone();
         core.append(txn)
             .expect("the next number follows the last one");
-        self.prepared(core, &bytes);
+        self.on_proposed(core, &bytes);
     }
 
-    pub(super) fn tick(&mut self, core: &mut Core, now: Duration) -> Result<(), Over> {
+    pub(super) fn tick(&mut self, core: &mut Core, now: Duration) -> Result<(), EndReason> {
         if self.stage < Stage::Broadcasting {
             return match now < self.deadline {
                 true => Ok(()),
@@ -349,44 +365,47 @@ impl Leader {
             return Ok(());
         }
         // B8
-        let last = core.history.last();
+        let last_zxid = core.history.last_zxid();
         for learner in self.learners.values_mut() {
-            let acknowledges = learner.at >= At::Ready && core.is_voter(learner.id);
-            if !acknowledges || learner.acked >= last {
-                learner.progress = now;
+            let must_ack = learner.state >= LearnerState::Synced && core.is_voter(learner.id);
+            if !must_ack || learner.last_acked >= last_zxid {
+                learner.last_progress = now;
             }
         }
-        let is_lost = |learner: &Learner| {
+        let is_timed_out = |learner: &LearnerHandler| {
             // To take the history takes longer.
-            let silence = match learner.at {
-                at if at < At::Ready => core.ticks(core.limits.init),
-                _ => core.silence(learner.is_ours),
+            let recv_timeout = match learner.state {
+                state if state < LearnerState::Synced => core.ticks(core.timeouts.init_limit),
+                _ => core.peer_timeout(learner.has_extensions),
             };
-            let slowness = core.ticks(core.limits.sync);
-            now > learner.heard.saturating_add(silence)
-                || now > learner.progress.saturating_add(slowness)
+            let ack_timeout = core.ticks(core.timeouts.sync_limit);
+            now > learner.last_recv.saturating_add(recv_timeout)
+                || now > learner.last_progress.saturating_add(ack_timeout)
         };
-        let lost = self.learners.iter().filter(|(_, learner)| is_lost(learner));
-        for link in lost.map(|(link, _)| *link).collect::<Vec<_>>() {
-            self.refuse(core, link);
+        let timed_out = self
+            .learners
+            .iter()
+            .filter(|(_, learner)| is_timed_out(learner));
+        for conn_id in timed_out.map(|(conn_id, _)| *conn_id).collect::<Vec<_>>() {
+            self.disconnect(core, conn_id);
         }
-        self.call_in_debts(core);
+        self.disconnect_learners_to_resync(core);
         // B7
-        if !self.has_quorum(core, |learner| learner.at >= At::Ready) {
+        if !self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) {
             return Err("no quorum follows any more");
         }
         // B1
-        if self.next_zxid(core).is_none() && core.applied == core.history.last() {
+        if self.next_zxid(core).is_none() && core.last_applied == core.history.last_zxid() {
             return Err("the epoch has no more numbers");
         }
         // B6
         self.ping(core);
         // Q5
-        let touched = core.take_touched();
+        let touched = core.take_touched_sessions();
         if !touched.is_empty() {
             core.outputs.push_back(Output::Touched(touched));
         }
-        self.next_ping = now.saturating_add(PING.min(core.limits.tick / 2));
+        self.next_ping = now.saturating_add(MAX_PING_INTERVAL.min(core.timeouts.tick_time / 2));
         Ok(())
     }
 }

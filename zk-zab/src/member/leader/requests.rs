@@ -9,136 +9,148 @@ use zk_proto::quorum::QuorumMessage;
 use zk_proto::txn::TxnHeader;
 use zk_proto::{SessionId, Xid};
 
-use super::super::{Ask, Core, Link, Output};
-use super::outbox::Sync;
-use super::{At, Leader};
+use super::super::{ClientOp, Core, Output, QuorumConnId};
+use super::outbox::PendingSync;
+use super::{Leader, LearnerState};
 
 /// What has come, and has no place in the history yet.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingRequest {
     /// The preparation makes a transaction of it.
-    Request(Link, SessionId, Xid),
-    Sync(Link, u64),
+    Request(QuorumConnId, SessionId, Xid),
+    Sync(QuorumConnId, u64),
 }
 
 impl Leader {
-    pub(in super::super) fn ask(&mut self, core: &mut Core, from: Link, ask: Ask) {
-        match ask {
-            Ask::Request(request) => {
+    pub(in super::super) fn submit(
+        &mut self,
+        core: &mut Core,
+        from: QuorumConnId,
+        submit: ClientOp,
+    ) {
+        match submit {
+            ClientOp::Request(request) => {
                 // Q1
-                let waiting = Waiting::Request(from, request.session, request.cxid);
-                self.waiting.push_back(waiting);
-                core.outputs.push_back(Output::Asked { from, request });
+                let pending = PendingRequest::Request(from, request.session, request.cxid);
+                self.pending_requests.push_back(pending);
+                core.outputs.push_back(Output::Prepare { from, request });
             }
-            Ask::Sync(token) => {
-                self.waiting.push_back(Waiting::Sync(from, token));
-                self.place_syncs(core);
+            ClientOp::Sync(token) => {
+                self.pending_requests
+                    .push_back(PendingRequest::Sync(from, token));
+                self.sequence_syncs(core);
             }
             // Q4
-            Ask::Revalidate(session) => {
+            ClientOp::Revalidate(session) => {
                 core.outputs.push_back(Output::Revalidate(from, session));
             }
         }
     }
 
     /// Q4
-    pub(in super::super) fn revalidated(
+    pub(in super::super) fn reply_to_revalidation(
         &self,
         core: &mut Core,
-        from: Link,
+        from: QuorumConnId,
         session: SessionId,
-        lives: bool,
+        is_valid: bool,
     ) {
-        if from == Link::OWN {
-            core.outputs.push_back(Output::Revalidated(session, lives));
+        if from == QuorumConnId::LOCAL {
+            core.outputs
+                .push_back(Output::Revalidated(session, is_valid));
         } else if self.learners.contains_key(&from) {
-            core.send(from, QuorumMessage::Revalidated(session, lives));
+            core.send(from, QuorumMessage::Revalidated(session, is_valid));
         }
     }
 
     /// A transaction is proposed. It is the answer to a request if it names that one, as it does for the learner that waits for it.
-    pub(super) fn prepared(&mut self, core: &mut Core, txn: &Bytes) {
+    pub(super) fn on_proposed(&mut self, core: &mut Core, txn: &Bytes) {
         let header = TxnHeader::decode(&mut Reader::new(txn, "TxnHeader"));
-        if let Some(Waiting::Request(_, session, cxid)) = self.waiting.front()
+        if let Some(PendingRequest::Request(_, session, cxid)) = self.pending_requests.front()
             && header.is_ok_and(|header| (header.client_id, header.cxid) == (*session, *cxid))
         {
-            self.waiting.pop_front();
-            self.place_syncs(core);
+            self.pending_requests.pop_front();
+            self.sequence_syncs(core);
         }
     }
 
     /// Q6: nobody waits any more for what came on this connection, and no transaction has to come of it.
-    pub(super) fn forget(&mut self, core: &mut Core, link: Link) {
-        self.waiting.retain(|waiting| {
-            let (Waiting::Request(from, ..) | Waiting::Sync(from, _)) = waiting;
-            *from != link
+    pub(super) fn drop_pending_requests(&mut self, core: &mut Core, conn_id: QuorumConnId) {
+        self.pending_requests.retain(|pending| {
+            let (PendingRequest::Request(from, ..) | PendingRequest::Sync(from, _)) = pending;
+            *from != conn_id
         });
-        self.place_syncs(core);
+        self.sequence_syncs(core);
     }
 
     /// Syncs before which no request waits come behind the last proposal.
-    fn place_syncs(&mut self, core: &mut Core) {
-        if !matches!(self.waiting.front(), Some(Waiting::Sync(..))) {
+    fn sequence_syncs(&mut self, core: &mut Core) {
+        if !matches!(
+            self.pending_requests.front(),
+            Some(PendingRequest::Sync(..))
+        ) {
             return;
         }
         // Q3: pings that are on their way may have been answered before this came.
-        if self.confirmed == self.round {
+        if self.confirmed_round == self.ping_round {
             self.ping(core);
-            self.wanted = self.round;
+            self.required_round = self.ping_round;
         } else {
-            self.wanted = self.round + 1;
+            self.required_round = self.ping_round + 1;
         }
-        while let Some(Waiting::Sync(from, token)) = self.waiting.front() {
+        while let Some(PendingRequest::Sync(from, token)) = self.pending_requests.front() {
             let (from, token) = (*from, *token);
-            self.waiting.pop_front();
-            let sync = Sync {
+            self.pending_requests.pop_front();
+            let sync = PendingSync {
                 token,
-                after: core.history.last(),
-                round: self.wanted,
+                after: core.history.last_zxid(),
+                ping_round: self.required_round,
             };
-            if from == Link::OWN {
-                self.syncs.push_back(sync);
+            if from == QuorumConnId::LOCAL {
+                self.local_syncs.push_back(sync);
             } else if let Some(learner) = self.learners.get_mut(&from) {
-                learner.outbox.sync(sync);
+                learner.outbox.push_sync(sync);
             }
         }
     }
 
     /// Asks all learners whether they are there. Those that serve answer each time, the others never.
     pub(super) fn ping(&mut self, core: &mut Core) {
-        self.round += 1;
-        let last = core.history.last();
-        for link in self.links_at(|at| at >= At::Synchronising) {
-            core.send(link, QuorumMessage::Ping(last));
+        self.ping_round += 1;
+        let last_zxid = core.history.last_zxid();
+        for conn_id in self.conn_ids_where(|state| state >= LearnerState::AwaitNewLeaderAck) {
+            core.send(conn_id, QuorumMessage::Ping(last_zxid));
         }
     }
 
     /// Says what a quorum's answers to pings have made possible, and all that did not wait for them.
-    pub(super) fn answer(&mut self, core: &mut Core) {
+    pub(super) fn flush_commits_and_syncs(&mut self, core: &mut Core) {
         // Q3
-        while self.confirmed < self.round
-            && self.has_quorum(core, |learner| learner.answered > self.confirmed)
+        while self.confirmed_round < self.ping_round
+            && self.has_quorum(core, |learner| {
+                learner.last_pong_round > self.confirmed_round
+            })
         {
-            self.confirmed += 1;
+            self.confirmed_round += 1;
         }
-        if self.confirmed == self.round && self.wanted > self.round {
+        if self.confirmed_round == self.ping_round && self.required_round > self.ping_round {
             self.ping(core);
             // Who is alone needs nobody's answer.
-            return self.answer(core);
+            return self.flush_commits_and_syncs(core);
         }
-        for (link, learner) in &mut self.learners {
-            while learner.at == At::Live
-                && let Some(message) = learner.outbox.next(self.confirmed)
+        for (conn_id, learner) in &mut self.learners {
+            while learner.state == LearnerState::Serving
+                && let Some(message) = learner.outbox.poll_message(self.confirmed_round)
             {
-                core.send(*link, message);
+                core.send(*conn_id, message);
             }
         }
-        while let Some(sync) = self.syncs.front()
-            && sync.after <= core.applied
-            && sync.round <= self.confirmed
+        while let Some(sync) = self.local_syncs.front()
+            && sync.after <= core.last_applied
+            && sync.ping_round <= self.confirmed_round
         {
             core.outputs.push_back(Output::Synced(sync.token));
-            self.syncs.pop_front();
+            self.local_syncs.pop_front();
         }
     }
 }

@@ -1,0 +1,94 @@
+//! Clients add to a number. Each sum is told once, and in the end it is what was acknowledged, and no more than that with what is in doubt.
+
+use std::collections::BTreeSet;
+
+use tokio::task::JoinSet;
+use zk_client::{Client, Outcome};
+use zk_recipes::DistributedAtomicLong;
+
+use super::{Scenario, outcome};
+
+const CLIENTS: usize = 2;
+const PATH: &str = "/counter";
+
+/// What clients were told.
+#[derive(Debug, Default)]
+struct Sums {
+    acked: Vec<i64>,
+    /// How many additions may have happened.
+    in_doubt: usize,
+}
+
+/// See the page of the file.
+///
+/// # Errors
+/// What does not hold.
+pub async fn run(scenario: Scenario) -> Result<String, String> {
+    let mut clients = JoinSet::new();
+    for _ in 0..CLIENTS {
+        clients.spawn(work(scenario.client().await?, scenario.clone()));
+    }
+    let mut sums = Sums::default();
+    while let Some(result) = clients.join_next().await {
+        let Sums { acked, in_doubt } = result.map_err(|error| error.to_string())??;
+        sums.acked.extend(acked);
+        sums.in_doubt += in_doubt;
+    }
+    let reader = scenario.client().await?;
+    reader.sync(PATH).await.map_err(|error| error.to_string())?;
+    let counter = DistributedAtomicLong::new(&reader, PATH).map_err(|error| error.to_string())?;
+    let sum = counter.get().await.map_err(|error| error.to_string())?;
+    check(&sums, sum)
+}
+
+async fn work(client: Client, scenario: Scenario) -> Result<Sums, String> {
+    let counter = DistributedAtomicLong::new(&client, PATH).map_err(|error| error.to_string())?;
+    let mut sums = Sums::default();
+    while scenario.tick().await {
+        match counter.increment().await {
+            Ok(sum) => sums.acked.push(sum),
+            Err(error) => {
+                let cause = error.client_error().ok_or_else(|| error.to_string())?;
+                sums.in_doubt += usize::from(outcome(cause)? != Outcome::NotDone);
+            }
+        }
+    }
+    Ok(sums)
+}
+
+/// Whether the counter can stand there.
+fn check(sums: &Sums, sum: i64) -> Result<String, String> {
+    let mut acked = BTreeSet::new();
+    if let Some(duplicate) = sums.acked.iter().find(|sum| !acked.insert(**sum)) {
+        return Err(format!(
+            "two additions have made {duplicate} of the counter"
+        ));
+    }
+    let (acked_count, in_doubt) = (acked.len(), sums.in_doubt);
+    let is_within =
+        usize::try_from(sum).is_ok_and(|sum| (acked_count..=acked_count + in_doubt).contains(&sum));
+    match is_within && acked.last().is_none_or(|last| *last <= sum) {
+        _ if acked_count == 0 => Err("nobody has added to the counter".to_owned()),
+        true => Ok(format!("{acked_count} additions")),
+        false => Err(format!(
+            "the counter is {sum} after {acked_count} additions, with {in_doubt} in doubt; the last one told was {:?}",
+            acked.last()
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counter_must_match_acked_plus_in_doubt_increments() {
+        let is_valid = |acked: &[i64], in_doubt, sum| {
+            let acked = acked.to_vec();
+            check(&Sums { acked, in_doubt }, sum).is_ok()
+        };
+        assert!(is_valid(&[1, 2], 0, 2) && is_valid(&[1, 3], 1, 3) && is_valid(&[1, 2], 1, 2));
+        assert!(!is_valid(&[1, 2], 0, 1) && !is_valid(&[1, 2], 0, 3) && !is_valid(&[1, 2], 1, 4));
+        assert!(!is_valid(&[1, 1], 1, 2) && !is_valid(&[1, 3], 0, 2));
+    }
+}

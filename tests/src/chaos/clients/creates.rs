@@ -1,0 +1,110 @@
+//! Clients create nodes. Those that were acknowledged are there at the end, and those that were refused are not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::task::JoinSet;
+use zk_client::{Client, Outcome};
+
+use super::{Scenario, outcome};
+
+const WRITERS: usize = 2;
+/// Below this.
+pub const PATH: &str = "/creates";
+/// What is said of a node that is missing.
+pub const LOST_MESSAGE: &str = "was acknowledged, and is not there";
+
+/// See the page of the file.
+///
+/// # Errors
+/// What does not hold.
+pub async fn run(scenario: Scenario) -> Result<String, String> {
+    let reader = scenario.client().await?;
+    let created = reader.create(PATH, "").await;
+    created.map_err(|error| error.to_string())?;
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        writers.spawn(write(scenario.client().await?, writer, scenario.clone()));
+    }
+    let mut requested = BTreeMap::new();
+    while let Some(written) = writers.join_next().await {
+        requested.extend(written.map_err(|error| error.to_string())??);
+    }
+    reader.sync(PATH).await.map_err(|error| error.to_string())?;
+    let existing = reader.get_children(PATH).await;
+    let existing = existing.map_err(|error| describe_error(&error))?.names;
+    check(&requested, &existing.into_iter().collect())
+}
+
+/// What went wrong. The parent of all was acknowledged.
+fn describe_error(error: &zk_client::Error) -> String {
+    match error.is_no_node() {
+        true => format!("{PATH} {LOST_MESSAGE}"),
+        false => error.to_string(),
+    }
+}
+
+async fn write(
+    client: Client,
+    writer: usize,
+    scenario: Scenario,
+) -> Result<BTreeMap<String, Outcome>, String> {
+    let no_retry = client.without_retries();
+    let mut requested = BTreeMap::new();
+    while scenario.tick().await {
+        let name = format!("{writer}-{}", requested.len());
+        let result = match no_retry.create(format!("{PATH}/{name}"), "").await {
+            Ok(_) => Outcome::Done,
+            Err(error) if error.is_no_node() => return Err(describe_error(&error)),
+            Err(error) => outcome(&error)?,
+        };
+        requested.insert(name, result);
+    }
+    Ok(requested)
+}
+
+/// Whether these nodes can be what came of these requests.
+fn check(
+    requested: &BTreeMap<String, Outcome>,
+    existing: &BTreeSet<String>,
+) -> Result<String, String> {
+    let mut acked = 0;
+    for (name, outcome) in requested {
+        match (outcome, existing.contains(name)) {
+            (Outcome::Done, false) => {
+                return Err(format!("{PATH}/{name} {LOST_MESSAGE}"));
+            }
+            (Outcome::NotDone, true) => {
+                return Err(format!("{PATH}/{name} was refused, and is there"));
+            }
+            (Outcome::Done, true) => acked += 1,
+            (Outcome::Unknown | Outcome::NotDone, _) => {}
+        }
+    }
+    match existing.iter().find(|name| !requested.contains_key(*name)) {
+        Some(name) => Err(format!("nobody has asked for {PATH}/{name}")),
+        None if acked == 0 => Err("not one create was acknowledged".to_owned()),
+        None => Ok(format!("{acked} of {} creates", requested.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acked_creates_must_exist_and_rejected_ones_must_not() {
+        let outcomes = [Outcome::Done, Outcome::Unknown, Outcome::NotDone];
+        let requested = ["done", "doubt", "refused"].map(str::to_owned);
+        let requested = requested.into_iter().zip(outcomes).collect();
+        let is_valid = |existing: &[&str]| {
+            let existing = existing.iter().copied().map(str::to_owned);
+            check(&requested, &existing.collect()).is_ok()
+        };
+        assert!(is_valid(&["done"]) && is_valid(&["done", "doubt"]));
+        assert!(
+            !is_valid(&["doubt"])
+                && !is_valid(&["done", "refused"])
+                && !is_valid(&["done", "other"])
+        );
+    }
+}

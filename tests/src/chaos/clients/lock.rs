@@ -1,0 +1,141 @@
+//! Clients take a lock in turn. Nobody works beside another, and each holder's token is greater than those before.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use zk_client::Client;
+use zk_recipes::{Error, FencingToken, InterProcessMutex};
+
+use super::{Scenario, outcome};
+
+const CLIENTS: usize = 3;
+const PATH: &str = "/lock";
+/// The longest time for which somebody works under the lock, in milliseconds.
+const MAX_HOLD_MS: u64 = 200;
+
+/// Who works, and who did.
+#[derive(Debug, Default)]
+struct LockLedger {
+    holder: Option<FencingToken>,
+    last: Option<FencingToken>,
+    acquisitions: usize,
+    violation: Option<String>,
+}
+
+/// Somebody at work, until it is dropped.
+struct CriticalSection<'a>(&'a Mutex<LockLedger>);
+
+impl<'a> CriticalSection<'a> {
+    fn enter(ledger: &'a Mutex<LockLedger>, token: FencingToken) -> Self {
+        let mut state = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(other) = state.holder {
+            state.violation = Some(format!(
+                "{token} has the lock while the holder of {other} works"
+            ));
+        } else if let Some(last) = state.last.filter(|last| *last > token) {
+            state.violation = Some(format!("{token} has the lock after {last}"));
+        }
+        (state.holder, state.last) = (Some(token), Some(token));
+        state.acquisitions += 1;
+        drop(state);
+        Self(ledger)
+    }
+}
+
+impl Drop for CriticalSection<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.holder = None;
+    }
+}
+
+/// See the page of the file.
+///
+/// # Errors
+/// What does not hold.
+pub async fn run(scenario: Scenario) -> Result<String, String> {
+    let ledger = Arc::new(Mutex::new(LockLedger::default()));
+    let mut clients = JoinSet::new();
+    for _ in 0..CLIENTS {
+        let client = scenario.client().await?;
+        clients.spawn(work(client, Arc::clone(&ledger), scenario.clone()));
+    }
+    while let Some(result) = clients.join_next().await {
+        result.map_err(|error| error.to_string())??;
+    }
+    let acquisitions = ledger
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .acquisitions;
+    match acquisitions {
+        0 => Err("nobody has had the lock".to_owned()),
+        acquisitions => Ok(format!("{acquisitions} turns under a lock")),
+    }
+}
+
+async fn work(
+    client: Client,
+    ledger: Arc<Mutex<LockLedger>>,
+    scenario: Scenario,
+) -> Result<(), String> {
+    let lock = InterProcessMutex::new(&client, PATH).map_err(|error| error.to_string())?;
+    while scenario.tick().await {
+        if let Err(error) = acquire_and_work(&lock, &ledger).await
+            && !error.is_lost()
+            && !error.is_in_doubt()
+        {
+            // The fault of a member, or a real one.
+            outcome(error.client_error().ok_or_else(|| error.to_string())?)?;
+        }
+        let ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(violation) = &ledger.violation {
+            return Err(violation.clone());
+        }
+    }
+    Ok(())
+}
+
+async fn acquire_and_work(
+    lock: &InterProcessMutex,
+    ledger: &Mutex<LockLedger>,
+) -> Result<(), Error> {
+    let guard = lock.acquire().await?;
+    let time = Duration::from_millis(fastrand::u64(..MAX_HOLD_MS));
+    let work = async {
+        let _section = CriticalSection::enter(ledger, guard.fencing_token());
+        tokio::time::sleep(time).await;
+    };
+    guard.run(work).await?;
+    guard.release().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn detects_concurrent_holders_and_stale_token() {
+        let server = zk_server_lite::ZkServer::start().await.unwrap();
+        let client = Client::connect(server.connect_string()).await.unwrap();
+        let lock = InterProcessMutex::new(&client, PATH).unwrap();
+        let mut tokens = Vec::new();
+        for _ in 0..2 {
+            let guard = lock.acquire().await.unwrap();
+            tokens.push(guard.fencing_token());
+            guard.release().await.unwrap();
+        }
+        let has_violation = |ledger: &Mutex<LockLedger>| ledger.lock().unwrap().violation.is_some();
+        let ledger = Mutex::default();
+        drop(CriticalSection::enter(&ledger, tokens[0]));
+        let second = CriticalSection::enter(&ledger, tokens[1]);
+        assert!(!has_violation(&ledger));
+        drop(CriticalSection::enter(&ledger, tokens[1]));
+        assert!(has_violation(&ledger));
+        drop(second);
+        let ledger = Mutex::default();
+        drop(CriticalSection::enter(&ledger, tokens[1]));
+        drop(CriticalSection::enter(&ledger, tokens[0]));
+        assert!(has_violation(&ledger));
+    }
+}

@@ -1,0 +1,177 @@
+//! Three `zk-server` processes on lossy disks, which reach each other only through proxies.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use testkit::dump::SUPER_DIGEST;
+use testkit::lossy_disk::LossyDisk;
+use testkit::options::Options;
+use testkit::process::{Cluster, Program, Signal};
+use testkit::proxy::Proxy;
+use testkit::raw::four_letter;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
+
+use super::plan::{Change, MEMBERS, MemberState, NetworkState};
+
+/// The ensemble and its network. Dropping it kills the members and keeps their files.
+#[derive(Debug)]
+pub struct ChaosCluster {
+    program: Program,
+    cluster: Cluster,
+    disks: Vec<LossyDisk>,
+    /// The connecting member, the listening member, and the proxy for one of its two ports.
+    proxies: Vec<([usize; 2], Proxy)>,
+    /// How often a member has exited because its disk was full.
+    pub disk_full_exits: usize,
+}
+
+impl ChaosCluster {
+    /// Starts three empty members in `directory` and waits until they serve. `settings` holds extra
+    /// `zoo.cfg` lines.
+    ///
+    /// # Errors
+    /// If ports or a C compiler are not available, or a process fails to start.
+    pub async fn start(
+        program: &Program,
+        directory: &Path,
+        settings: &str,
+    ) -> Result<Self, String> {
+        let options = Options::empty()
+            .set("tickTime", 500)
+            .set("initLimit", 20)
+            .set("syncLimit", 4)
+            .set("4lw.commands.whitelist", "*")
+            .set("preAllocSize", 64)
+            .set("snapCount", 2000)
+            .set("znode.container.checkIntervalMs", 1000)
+            .set("autopurge.purgeInterval", 0)
+            .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
+            .with_lines(settings);
+        let mut cluster = Cluster::new(&options, directory, MEMBERS, 0)?;
+        let proxies = cluster.route_through_proxies().await?;
+        let mut disks = Vec::new();
+        for member in &cluster.members {
+            let data = member.data_dir();
+            disks.push(LossyDisk::new(&data, &data.with_file_name("unforced"))?);
+        }
+        let mut members = Self {
+            program: program.clone(),
+            cluster,
+            disks,
+            proxies,
+            disk_full_exits: 0,
+        };
+        for member in 0..MEMBERS {
+            members.spawn(member)?;
+        }
+        members.wait_all_serving().await?;
+        Ok(members)
+    }
+
+    fn spawn(&mut self, member: usize) -> Result<(), String> {
+        let server = &mut self.cluster.members[member];
+        let mut command = server.command(&self.program)?;
+        let attached = self.disks[member].attach(&mut command);
+        attached.map_err(|error| format!("failed to attach a lossy disk: {error}"))?;
+        server.spawn(command)
+    }
+
+    /// Restarts members that exited because of a full disk, as a supervisor would. Any other exit
+    /// is an error.
+    fn supervise(&mut self) -> Result<(), String> {
+        for member in 0..MEMBERS {
+            let server = &mut self.cluster.members[member];
+            let Some(status) = server.exit_status() else {
+                continue;
+            };
+            let is_full = |line: &str| line.contains("ERROR") && line.contains("No space left");
+            if status.code() != Some(1) || !server.log().lines().any(is_full) {
+                return Err(format!("member {} exited with {status}", member + 1));
+            }
+            self.disk_full_exits += 1;
+            self.spawn(member)?;
+        }
+        Ok(())
+    }
+
+    /// Injects or clears a fault.
+    ///
+    /// # Errors
+    /// If a member has exited unexpectedly or fails to start.
+    pub fn apply(&mut self, change: Change) -> Result<(), String> {
+        self.supervise()?;
+        match change {
+            Change::Network(one, other, state) => {
+                for (ends, proxy) in &self.proxies {
+                    if [[one, other], [other, one]].contains(ends) {
+                        proxy.refuse(state == NetworkState::Disconnected);
+                        if state == NetworkState::Disconnected {
+                            proxy.disconnect_all();
+                        }
+                        proxy.blackhole(state == NetworkState::Blackholed);
+                    }
+                }
+                Ok(())
+            }
+            Change::Member(member, state) => self.set_member_state(member, state),
+        }
+    }
+
+    fn set_member_state(&mut self, member: usize, state: MemberState) -> Result<(), String> {
+        let failed = |error| format!("member {}: {state:?}: {error}", member + 1);
+        let (server, disk) = (&mut self.cluster.members[member], &self.disks[member]);
+        let is_running = server.pid().is_some();
+        match state {
+            MemberState::Running => {
+                disk.set_full(false).map_err(failed)?;
+                if !is_running {
+                    return self.spawn(member);
+                }
+                server.resume();
+            }
+            MemberState::Paused if is_running => server.signal(Signal::SIGSTOP),
+            MemberState::Paused => {}
+            MemberState::Killed => server.kill(),
+            MemberState::DiskFull => disk.set_full(true).map_err(failed)?,
+            MemberState::PowerLoss(loss) => {
+                server.kill();
+                disk.power_loss(loss).map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all members serve. None may be killed or stopped.
+    ///
+    /// # Errors
+    /// If one exits unexpectedly.
+    ///
+    /// # Panics
+    /// On timeout.
+    pub async fn wait_all_serving(&mut self) -> Result<(), String> {
+        for (member, addr) in self.addrs().into_iter().enumerate() {
+            eventually(
+                &format!("member {} serves", member + 1),
+                WAIT_TIMEOUT,
+                || {
+                    let supervised = self.supervise();
+                    async move {
+                        if supervised.is_err() {
+                            return Some(supervised);
+                        }
+                        let reply = blocking(move || four_letter(addr, "srvr")).await.ok()?;
+                        reply.contains("Mode: ").then_some(Ok(()))
+                    }
+                },
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the client addresses of all members.
+    #[must_use]
+    pub fn addrs(&self) -> Vec<SocketAddr> {
+        self.cluster.addrs()
+    }
+}

@@ -1,0 +1,262 @@
+//! `Plan`: which faults happen when. It follows from its seed alone.
+
+use std::fmt;
+use std::time::Duration;
+
+use testkit::lossy_disk::Loss;
+
+/// How many members there are.
+pub const MEMBERS: usize = 3;
+/// Those that are connected. Each is named once.
+const PAIRS: [(usize, usize); MEMBERS] = [(0, 1), (0, 2), (1, 2)];
+/// The longest time between two changes, in milliseconds.
+const MAX_STEP_INTERVAL_MS: u64 = 2_500;
+
+/// The state of the network between two members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NetworkState {
+    /// Healthy.
+    Healthy,
+    /// Silently partitioned: connections stay open, and bytes wait.
+    Blackholed,
+    /// Connections are closed, and new ones are refused.
+    Disconnected,
+}
+
+/// What a member's process does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberState {
+    /// It runs.
+    Running,
+    /// It stands still, by SIGSTOP. Its connections stay.
+    Paused,
+    /// It was ended by SIGKILL. All that it has written is there.
+    Killed,
+    /// Its machine has lost its power.
+    PowerLoss(Loss),
+    /// It runs, and its disk is full.
+    DiskFull,
+}
+
+impl MemberState {
+    fn is_down(self) -> bool {
+        matches!(self, Self::Killed | Self::PowerLoss(_))
+    }
+}
+
+/// Something that becomes different.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// A member's process.
+    Member(usize, MemberState),
+    /// What is between two members, in both directions.
+    Network(usize, usize, NetworkState),
+}
+
+/// A change, and when it comes after the beginning.
+#[derive(Debug, Clone, Copy)]
+pub struct Step {
+    /// When.
+    pub at: Duration,
+    /// What.
+    pub change: Change,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:>7.2} s: ", self.at.as_secs_f64())?;
+        match self.change {
+            Change::Member(member, member_state) => {
+                let what = match member_state {
+                    MemberState::Running => "runs again",
+                    MemberState::Paused => "is stopped",
+                    MemberState::Killed => "is killed",
+                    MemberState::PowerLoss(Loss::All) => {
+                        "loses its power, and all that was not forced"
+                    }
+                    MemberState::PowerLoss(Loss::Some(_)) => {
+                        "loses its power, and some of what was not forced"
+                    }
+                    MemberState::DiskFull => "has a full disk",
+                };
+                write!(f, "member {} {what}", member + 1)
+            }
+            Change::Network(one, other, network_state) => {
+                let what = match network_state {
+                    NetworkState::Healthy => "reach each other again",
+                    NetworkState::Blackholed => "hear nothing of each other",
+                    NetworkState::Disconnected => "have no connection",
+                };
+                write!(f, "members {} and {} {what}", one + 1, other + 1)
+            }
+        }
+    }
+}
+
+/// How everything is after some steps.
+#[derive(Debug)]
+struct ClusterState {
+    members: [MemberState; MEMBERS],
+    pairs: [NetworkState; MEMBERS],
+}
+
+impl ClusterState {
+    fn new() -> Self {
+        Self {
+            members: [MemberState::Running; MEMBERS],
+            pairs: [NetworkState::Healthy; MEMBERS],
+        }
+    }
+
+    /// The changes that end a fault.
+    fn repairs(&self) -> Vec<Change> {
+        let members = (0..MEMBERS).filter(|index| self.members[*index] != MemberState::Running);
+        let members = members.map(|index| Change::Member(index, MemberState::Running));
+        let pairs = (0..MEMBERS).filter(|index| self.pairs[*index] != NetworkState::Healthy);
+        let pairs = pairs
+            .map(|index| Change::Network(PAIRS[index].0, PAIRS[index].1, NetworkState::Healthy));
+        members.chain(pairs).collect()
+    }
+
+    /// The changes that begin a fault. A member that stands still or has no room can be killed, and the power can go after that.
+    fn faults(&self, rng: &mut fastrand::Rng) -> Vec<Change> {
+        let mut faults = Vec::new();
+        for (index, (one, other)) in PAIRS.into_iter().enumerate() {
+            let current = self.members[index];
+            if !current.is_down() {
+                faults.push(Change::Member(index, MemberState::Killed));
+            }
+            if !matches!(current, MemberState::PowerLoss(_)) {
+                faults.push(Change::Member(
+                    index,
+                    MemberState::PowerLoss(random_loss(rng)),
+                ));
+            }
+            if current == MemberState::Running {
+                faults.push(Change::Member(index, MemberState::Paused));
+                faults.push(Change::Member(index, MemberState::DiskFull));
+            }
+            if self.pairs[index] == NetworkState::Healthy {
+                faults.push(Change::Network(one, other, NetworkState::Blackholed));
+                faults.push(Change::Network(one, other, NetworkState::Disconnected));
+            }
+        }
+        faults
+    }
+
+    fn apply(&mut self, change: Change) {
+        match change {
+            Change::Member(index, member_state) => self.members[index] = member_state,
+            Change::Network(one, other, network_state) => {
+                let pair = PAIRS.iter().position(|pair| *pair == (one, other));
+                self.pairs[pair.expect("only those are drawn")] = network_state;
+            }
+        }
+    }
+}
+
+fn random_loss(rng: &mut fastrand::Rng) -> Loss {
+    match rng.bool() {
+        true => Loss::All,
+        false => Loss::Some(rng.u64(..)),
+    }
+}
+
+/// The changes for so long, in their order. All faults are over after the last one.
+#[must_use]
+pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let (mut state, mut steps) = (ClusterState::new(), Vec::new());
+    let mut at = Duration::ZERO;
+    loop {
+        // Some come so soon that members are still busy with the one before.
+        let max_interval = if rng.u8(..4) == 0 {
+            100
+        } else {
+            MAX_STEP_INTERVAL_MS
+        };
+        at += Duration::from_millis(rng.u64(..max_interval));
+        if at >= duration {
+            break;
+        }
+        let repairs = state.repairs();
+        // The more is broken, the sooner something is mended: clients get something done in most of the time.
+        let choices = match rng.usize(..4) < repairs.len() + usize::from(!repairs.is_empty()) {
+            true => repairs,
+            false => state.faults(&mut rng),
+        };
+        let is_total = choices.len() > MEMBERS && rng.u8(..12) == 0;
+        let changes = match is_total {
+            // All at once.
+            true => {
+                let member_state = match rng.bool() {
+                    true => MemberState::Killed,
+                    false => MemberState::PowerLoss(random_loss(&mut rng)),
+                };
+                (0..MEMBERS)
+                    .map(|index| Change::Member(index, member_state))
+                    .collect()
+            }
+            false => vec![choices[rng.usize(..choices.len())]],
+        };
+        for change in changes {
+            state.apply(change);
+            steps.push(Step { at, change });
+        }
+    }
+    steps.extend(state.repairs().into_iter().map(|change| Step {
+        at: duration,
+        change,
+    }));
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn plans_cover_every_fault_and_end_healthy() {
+        let mut seen = std::collections::HashSet::new();
+        for seed in 0..100 {
+            let steps = generate(seed, Duration::from_secs(60));
+            let mut state = ClusterState::new();
+            for step in &steps {
+                state.apply(step.change);
+                seen.insert(step.to_string().split_off("   0.00 s: ".len()));
+            }
+            assert!(state.repairs().is_empty() && steps.is_sorted_by_key(|step| step.at));
+        }
+        // Six things happen to each of three members, and three to each two of them.
+        assert_eq!(seen.len(), 27, "{seen:?}");
+    }
+    /// Whether two minutes have each kind of fault, and all members at once are killed and lose their power in both ways.
+    fn covers_all_faults(seed: u64) -> bool {
+        let steps = generate(seed, Duration::from_secs(120));
+        let kind = |step: &Step| match step.change {
+            Change::Member(_, MemberState::PowerLoss(Loss::Some(_))) => "some is lost".to_owned(),
+            Change::Member(_, member_state) => format!("{member_state:?}"),
+            Change::Network(.., network_state) => format!("{network_state:?}"),
+        };
+        let kinds: BTreeSet<_> = steps.iter().map(kind).collect();
+        let together = steps.windows(MEMBERS).filter(|steps| {
+            let is_equal = |step: &Step| step.at == steps[0].at && kind(step) == kind(&steps[0]);
+            steps.iter().all(is_equal) && steps[0].change != Change::Member(0, MemberState::Running)
+        });
+        let together: BTreeSet<_> = together.map(|steps| kind(&steps[0])).collect();
+        (kinds.len(), together.len()) == (9, 3)
+    }
+
+    /// A change of what is drawn leads to another seed.
+    #[test]
+    fn ci_uses_first_seed_that_covers_all_faults() {
+        let seed = (1..).find(|seed| covers_all_faults(*seed)).unwrap();
+        let steps = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/run");
+        let steps = std::fs::read_to_string(steps).unwrap();
+        let run = format!("chaos\" --seconds 120 --seed {seed}\n");
+        assert!(steps.contains(&run), "seed {seed}");
+    }
+}

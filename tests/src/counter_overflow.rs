@@ -1,0 +1,122 @@
+//! Nodes that look as if billions of children had been created below them, or as if they had been written billions of times. They are written into the log of a server that
+//! does not run, ours or Apache ZooKeeper, because creating them takes days.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{error, fs, io};
+
+use bytes::{Bytes, BytesMut};
+use zk_proto::txn::{CreateTxn, DeleteTxn, SetDataTxn, Txn, TxnHeader, encode_txn};
+use zk_proto::{Acl, SessionId, Xid, Zxid};
+use zk_server_lite::pipeline::Database;
+use zk_server_lite::storage::{
+    DataDir, LogOptions, RealDisk, RecoverOptions, StorageError, TxnLog, recover,
+};
+
+/// Why the files could not be changed.
+pub type BoxError = Box<dyn error::Error + Send + Sync>;
+
+/// Makes `parent` count `cversion` children: the number that its next sequential child gets. On an ensemble, all members then have the
+/// data of the one that knew most.
+///
+/// # Errors
+/// When the directory of a server or of a member cannot be read or written.
+pub fn set_cversion(directory: &Path, parent: &str, cversion: i32) -> Result<(), BoxError> {
+    let path = format!("{parent}/the-last-of-many");
+    let create = Txn::Create(CreateTxn {
+        path: path.as_str().into(),
+        acl: Some(vec![Acl::open_unsafe()]),
+        parent_cversion: Some(cversion),
+        ..CreateTxn::default()
+    });
+    let delete = Txn::Delete(DeleteTxn {
+        path: path.as_str().into(),
+    });
+    append(directory, &[create, delete])
+}
+
+/// Writes `bytes` into the node `path`, which has this version then. On an ensemble as [`set_cversion`].
+///
+/// # Errors
+/// When the directory of a server or of a member cannot be read or written.
+pub fn set_version(
+    directory: &Path,
+    path: &str,
+    bytes: &'static [u8],
+    version: i32,
+) -> Result<(), BoxError> {
+    let set = Txn::SetData(SetDataTxn {
+        path: path.into(),
+        data: Some(Bytes::from_static(bytes)),
+        version,
+    });
+    append(directory, &[set])
+}
+
+/// Adds to the history of a server or of an ensemble.
+fn append(directory: &Path, txns: &[Txn<'_>]) -> Result<(), BoxError> {
+    let data = directory.join("data");
+    if data.join("version-2").exists() {
+        return Ok(append_to_log(&data, last_zxid(&data)?, txns)?);
+    }
+    let members = fs::read_dir(&data)?.map(|member| Ok(member?.path()));
+    let members = members.collect::<Result<Vec<_>, BoxError>>()?;
+    let mut last_zxids = Vec::new();
+    for member in &members {
+        last_zxids.push((last_zxid(member)?, member));
+    }
+    let (last, newest) = last_zxids.into_iter().max().ok_or("there is no member")?;
+    append_to_log(newest, last, txns)?;
+    for member in members.iter().filter(|member| *member != newest) {
+        fs::remove_dir_all(member)?;
+        copy_dir(newest, member)?;
+    }
+    Ok(())
+}
+
+fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let to = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &to)?;
+        } else {
+            fs::copy(entry.path(), to)?;
+        }
+    }
+    Ok(())
+}
+
+fn last_zxid(data: &Path) -> Result<Zxid, StorageError> {
+    let disk = RealDisk;
+    let dirs = DataDir::open(&disk, data, None)?;
+    let (options, mut database) = (RecoverOptions::default(), Database::empty(true));
+    let recovered = recover(
+        &disk,
+        dirs.snap_dir(),
+        dirs.log_dir(),
+        &options,
+        &mut database,
+    )?;
+    Ok(recovered.last_zxid)
+}
+
+fn append_to_log(data: &Path, last: Zxid, txns: &[Txn<'_>]) -> Result<(), StorageError> {
+    let disk = Arc::new(RealDisk);
+    let dirs = DataDir::open(&*disk, data, None)?;
+    let mut log = TxnLog::open(disk, dirs.log_dir().to_owned(), LogOptions::default())?;
+    for (zxid, txn) in (last.0 + 1..).map(Zxid).zip(txns) {
+        let header = TxnHeader {
+            client_id: SessionId(0),
+            cxid: Xid(0),
+            zxid,
+            time: 0,
+            op: txn.op(),
+        };
+        let mut payload = BytesMut::new();
+        encode_txn(&header, txn, None, &mut payload);
+        log.append([(zxid, &payload[..])])?;
+    }
+    log.close()
+}

@@ -1,0 +1,158 @@
+//! What clients ask for: all that services do, on few nodes, so that they get in each other's way.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use fastrand::Rng;
+
+use crate::sim::checks::{Read, Request, Write};
+
+/// Whose data all clients write, and read after a `sync`.
+pub const REGISTER: &str = "/register";
+/// Nodes that everybody creates, changes, deletes and watches.
+const SHARED: &str = "/shared";
+/// Below it each client lines up nodes, as for a lock.
+const QUEUE: &str = "/line";
+
+/// Nodes that have to be there before anything else.
+pub(super) const SETUP_PATHS: [&str; 3] = [REGISTER, SHARED, QUEUE];
+
+/// Nodes below [`SHARED`], and below each of those.
+const FANOUT: [usize; 2] = [5, 3];
+
+/// What a client wants, one thing after the other.
+#[derive(Debug)]
+pub(super) struct Workload {
+    rng: Rng,
+    queued: VecDeque<Request>,
+    /// Its nodes in the line.
+    queue_nodes: VecDeque<String>,
+}
+
+/// Data that nobody else writes.
+pub(super) fn unique_payload(counter: &mut u64) -> Bytes {
+    *counter += 1;
+    Bytes::copy_from_slice(&counter.to_be_bytes())
+}
+
+pub(super) fn create(path: &str, data: Bytes) -> Write {
+    Write::Create {
+        path: path.to_owned(),
+        data,
+        is_ephemeral: false,
+        is_sequential: false,
+    }
+}
+
+impl Workload {
+    pub(super) fn new(rng: Rng) -> Self {
+        Self {
+            rng,
+            queued: VecDeque::new(),
+            queue_nodes: VecDeque::new(),
+        }
+    }
+
+    /// A node of this client is in the line.
+    pub(super) fn on_sequential_created(&mut self, path: String) {
+        self.queue_nodes.push_back(path);
+    }
+
+    /// What it wants next. `counter` counts the data of all clients.
+    pub(super) fn next_request(&mut self, counter: &mut u64) -> Request {
+        if let Some(queued) = self.queued.pop_front() {
+            return queued;
+        }
+        match self.rng.u8(0..100) {
+            0..25 => Request::Write(Write::Create {
+                path: format!("{QUEUE}/n-"),
+                data: unique_payload(counter),
+                is_ephemeral: self.rng.bool(),
+                is_sequential: true,
+            }),
+            25..37 => match self.queue_nodes.pop_front() {
+                Some(path) => Request::Write(Write::Delete { path, version: -1 }),
+                None => Request::Write(self.write(counter)),
+            },
+            37..52 => Request::Write(Write::Set {
+                path: REGISTER.to_owned(),
+                data: unique_payload(counter),
+                version: -1,
+            }),
+            52..67 => {
+                let path = REGISTER.to_owned();
+                self.queued
+                    .push_back(Request::Read(Read::Data, path, false));
+                Request::Sync
+            }
+            67..82 => Request::Write(self.write(counter)),
+            82..85 => {
+                // One of them for each part, so that none depends on another one.
+                let first = self.rng.usize(0..FANOUT[0] - 1);
+                let subtrees = [first, first + 1];
+                let writes = subtrees.map(|subtree| self.write_below(subtree, counter));
+                Request::Multi(writes.into())
+            }
+            85..86 => Request::Write(Write::SetAcl { path: self.path() }),
+            86..99 => {
+                let read = match self.rng.u8(0..3) {
+                    0 => Read::Exists,
+                    1 => Read::Data,
+                    _ => Read::Children,
+                };
+                let path = match self.rng.u8(0..8) {
+                    0 => QUEUE.to_owned(),
+                    1 => SHARED.to_owned(),
+                    _ => self.path(),
+                };
+                Request::Read(read, path, self.rng.bool())
+            }
+            _ => Request::AddWatch(self.path(), self.rng.bool()),
+        }
+    }
+
+    fn path(&mut self) -> String {
+        let subtree = self.rng.usize(0..FANOUT[0]);
+        self.path_below(subtree)
+    }
+
+    fn path_below(&mut self, subtree: usize) -> String {
+        match self.rng.usize(0..=FANOUT[1]) {
+            0 => format!("{SHARED}/{subtree}"),
+            name => format!("{SHARED}/{subtree}/{name}"),
+        }
+    }
+
+    fn write(&mut self, counter: &mut u64) -> Write {
+        let subtree = self.rng.usize(0..FANOUT[0]);
+        match self.write_below(subtree, counter) {
+            // Only a multi has one.
+            Write::Check { path, version } => Write::Delete { path, version },
+            write => write,
+        }
+    }
+
+    fn write_below(&mut self, subtree: usize, counter: &mut u64) -> Write {
+        let path = self.path_below(subtree);
+        // Versions are low, as nodes come and go.
+        let version = match self.rng.u8(0..4) {
+            0 => self.rng.i32(0..3),
+            _ => -1,
+        };
+        match self.rng.u8(0..10) {
+            0..5 => Write::Create {
+                path,
+                data: unique_payload(counter),
+                is_ephemeral: self.rng.u8(0..4) == 0,
+                is_sequential: false,
+            },
+            5..7 => Write::Delete { path, version },
+            7..9 => Write::Set {
+                path,
+                data: unique_payload(counter),
+                version,
+            },
+            _ => Write::Check { path, version },
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! One member: its engine, its files, and what it waits for.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use zk_proto::jute::{Encode, put_count};
+use zk_proto::quorum::ServerId;
+use zk_proto::txn::SessionEntry;
+use zk_server_lite::ensemble::{MemberStore, MemberStoreOptions};
+use zk_server_lite::pipeline::{Budget, ConnId, Database, Engine, EngineConfig, Work};
+use zk_server_lite::storage::memory::MemoryDisk;
+use zk_server_lite::storage::{
+    Compression, Disk, LogOptions, SnapshotWriter, StorageError, VERSION_DIR,
+};
+use zk_server_lite::time::Time;
+use zk_server_lite::tree::SnapshotCursor;
+use zk_zab::{Member, QuorumConfig, RecoveredState, Ticket, Timeouts, Write};
+
+use super::checks::DiskState;
+use super::world::BugState;
+
+/// Where the files are on each member's own disk.
+pub(super) const DATA_DIR: &str = "/data";
+
+/// Of all members.
+pub(super) const TICK: Duration = Duration::from_millis(500);
+
+/// How much of a snapshot is written at a time.
+const SNAPSHOT_CHUNK: Work = Work {
+    items: 20,
+    bytes: 1 << 20,
+};
+
+/// A snapshot that is being written.
+#[derive(Debug)]
+pub(super) struct SnapshotInProgress {
+    writer: SnapshotWriter,
+    cursor: SnapshotCursor,
+    has_tables: bool,
+}
+
+/// Something for a member's disk.
+#[derive(Debug, PartialEq)]
+pub(super) enum DiskJob {
+    Write(Ticket, Write),
+    /// A fault leaves it out, and it counts.
+    Skip(Ticket),
+    /// Read the state again.
+    Rebuild,
+}
+
+/// How far a learner is with its leader's history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncPhase {
+    Idle,
+    /// It has heard how it begins,
+    Syncing,
+    /// and NEWLEADER, which is the end of it.
+    NewLeaderReceived,
+}
+
+/// A member that runs.
+#[derive(Debug)]
+pub(super) struct RunningMember {
+    pub(super) engine: Engine,
+    pub(super) store: MemberStore,
+    /// What its disk had at the start.
+    pub(super) initial_state: DiskState,
+    /// What the disk is to do.
+    pub(super) jobs: VecDeque<DiskJob>,
+    /// Whether the disk is at work.
+    pub(super) is_writing: bool,
+    /// When the engine is next told the time.
+    pub(super) next_wakeup: Option<Time>,
+    /// Connections of clients, by how many there were.
+    pub(super) last_conn_id: u64,
+    /// The snapshot that is being written.
+    pub(super) snapshot: Option<SnapshotInProgress>,
+    /// Whether it is given a leader's history.
+    pub(super) sync_phase: SyncPhase,
+    /// For faults that are put back.
+    pub(super) bug_state: BugState,
+}
+
+impl RunningMember {
+    /// Reads what a disk has.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+    ) -> Result<(MemberStore, Database, RecoveredState), StorageError> {
+        let log = LogOptions {
+            preallocate: 0,
+            ..LogOptions::default()
+        };
+        let dir = MemberStoreOptions {
+            data_dir: DATA_DIR.into(),
+            log,
+            extended_types: true,
+            ..MemberStoreOptions::default()
+        };
+        MemberStore::open(disk, dir)
+    }
+
+    /// Starts with what a disk has, whatever a crash has left there.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub(super) fn start(
+        id: ServerId,
+        voters: &[ServerId],
+        disk: Arc<dyn Disk>,
+        now: Time,
+        session_start: u64,
+    ) -> Result<Self, StorageError> {
+        let (store, database, recovered) = Self::open(disk)?;
+        let initial_state = DiskState {
+            accepted_epoch: recovered.accepted_epoch,
+            current_epoch: recovered.current_epoch,
+            last_zxid: database.tree.last_zxid(),
+        };
+        let timeouts = Timeouts {
+            tick_time: TICK,
+            init_limit: 10,
+            sync_limit: 5,
+        };
+        let zab = Member::start(
+            now.since(Time::default()),
+            id,
+            QuorumConfig::majority(voters.iter().copied()),
+            Bytes::from_static(b"version=0"),
+            timeouts,
+            recovered,
+        );
+        let config = EngineConfig {
+            tick: TICK,
+            min_session_timeout: 1000,
+            max_session_timeout: 10_000,
+            server_id: u8::try_from(id.0).expect("few members"),
+            session_id_seed: session_start,
+            extended_types: true,
+            secret: Some([7; 32].into()),
+            // Small enough for images in several pieces.
+            work_limit: Work {
+                items: 40,
+                ..Budget::DEFAULT_LIMIT
+            },
+            ..EngineConfig::default()
+        };
+        Ok(Self {
+            engine: Engine::join_quorum(config, database, zab, now),
+            store,
+            initial_state: initial_state,
+            jobs: VecDeque::new(),
+            is_writing: false,
+            next_wakeup: None,
+            last_conn_id: 0,
+            snapshot: None,
+            sync_phase: SyncPhase::Idle,
+            bug_state: BugState::default(),
+        })
+    }
+
+    /// Begins to write a snapshot, while transactions go on.
+    pub(super) fn start_snapshot(&mut self, disk: &MemoryDisk) {
+        let tree = self.engine.tree();
+        let (cursor, disk) = (tree.start_snapshot(), Arc::new(disk.clone()));
+        let dir = Path::new(DATA_DIR).join(VERSION_DIR);
+        let writer = SnapshotWriter::create(disk, &dir, tree.last_zxid(), Compression::None);
+        // Without one the log has everything.
+        self.snapshot = writer.ok().map(|writer| SnapshotInProgress {
+            writer,
+            cursor,
+            has_tables: false,
+        });
+    }
+
+    /// Writes a piece of the snapshot. False when it is done.
+    pub(super) fn write_snapshot_chunk(&mut self) -> bool {
+        let Some(snapshot) = &mut self.snapshot else {
+            return false;
+        };
+        let (tree, mut out) = (self.engine.tree(), BytesMut::new());
+        let is_last = if snapshot.has_tables {
+            tree.snapshot_nodes(&mut snapshot.cursor, SNAPSHOT_CHUNK, &mut out)
+        } else {
+            let sessions = self.engine.sessions();
+            let entries = sessions.map(|(id, timeout)| SessionEntry { id, timeout });
+            let entries: Vec<_> = entries.collect();
+            put_count(&mut out, entries.len());
+            for entry in entries {
+                entry.encode(&mut out);
+            }
+            let mut acls = BytesMut::new();
+            while !tree.snapshot_acls(&mut snapshot.cursor, SNAPSHOT_CHUNK, &mut acls) {}
+            put_count(&mut out, snapshot.cursor.acl_count());
+            out.unsplit(acls);
+            snapshot.has_tables = true;
+            false
+        };
+        let is_written = snapshot.writer.write(&out).is_ok();
+        if is_last
+            && is_written
+            && let Some(snapshot) = self.snapshot.take()
+        {
+            let digest = self.engine.snapshot_digest();
+            // One that fails is none.
+            let _ = snapshot.writer.finish(digest);
+        }
+        if !is_written {
+            self.snapshot = None;
+        }
+        is_written && !is_last
+    }
+
+    /// The next thing to write, unless the state has to be read before.
+    pub(super) fn next_write(&mut self) -> Option<DiskJob> {
+        match self.jobs.front() {
+            None | Some(DiskJob::Rebuild) => None,
+            Some(_) => self.jobs.pop_front(),
+        }
+    }
+
+    /// Whether the state is to be read next.
+    pub(super) fn take_rebuild(&mut self) -> bool {
+        let is_rebuild = self.jobs.front() == Some(&DiskJob::Rebuild);
+        if is_rebuild {
+            self.jobs.pop_front();
+        }
+        is_rebuild
+    }
+
+    pub(super) fn next_conn_id(&mut self) -> ConnId {
+        self.last_conn_id += 1;
+        ConnId(self.last_conn_id)
+    }
+}

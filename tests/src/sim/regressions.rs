@@ -1,0 +1,150 @@
+//! What the simulation has found, as short stories that do not depend on a seed.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use fastrand::Rng;
+use zk_proto::SessionId;
+use zk_proto::frame::FrameDecoder;
+use zk_proto::jute::{Decode, Encode, Reader};
+use zk_proto::session::{ConnectRequest, ConnectResponse};
+use zk_server_lite::storage::memory::CrashMode;
+
+use super::scenario::{Scenario, catch_panic};
+use super::{ClientConnId, World};
+
+/// Lets time pass until something is there.
+fn wait_for<T>(world: &mut World, what: &str, mut find: impl FnMut(&mut World) -> Option<T>) -> T {
+    let deadline = world.now() + Duration::from_secs(20);
+    loop {
+        if let Some(found) = find(world) {
+            return found;
+        }
+        assert!(world.now() < deadline, "not in time: {what}");
+        world.run_until(world.now() + Duration::from_millis(1));
+    }
+}
+
+/// Connects, to go on with a session or to begin one.
+fn connect(world: &mut World, member: usize, session: Option<&ConnectResponse>) -> ClientConnId {
+    let request = ConnectRequest {
+        timeout: 1000,
+        session_id: session.map_or(SessionId(0), |session| session.session_id),
+        passwd: session.map_or_else(Default::default, |session| session.passwd.clone()),
+        ..ConnectRequest::default()
+    };
+    let mut frame = BytesMut::new();
+    request.encode(&mut frame);
+    let conn = world.attach(member);
+    world.send_frame(conn, frame.freeze());
+    conn
+}
+
+/// The answer to the handshake; `None` if the connection has ended without one.
+fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<ConnectResponse> {
+    wait_for(world, "an answer, or the end", |world| {
+        let (mut bytes, is_open) = world.receive(conn);
+        let frame = FrameDecoder::new(1 << 20).decode(&mut bytes).unwrap();
+        match frame {
+            Some(frame) => {
+                let response = ConnectResponse::decode(&mut Reader::new(&frame, "Answer"));
+                Some(Some(response.unwrap()))
+            }
+            None if !is_open => Some(None),
+            None => None,
+        }
+    })
+}
+
+/// K2: a leader that has stood still does not know yet that others lead. It must not say that a session is over which lives with them: also not
+/// if its client was silent for too long as far as it knows, nor if it has never heard of the session.
+#[test]
+fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
+    for seed in 0..20 {
+        let mut world = World::new(seed, 3, 0);
+        let former = wait_for(&mut world, "a leader", |world| world.leader());
+        let conn = connect(&mut world, former, None);
+        let old = recv_connect_response(&mut world, conn).expect("it serves");
+        world.detach(conn);
+        world.pause(former, Duration::from_millis(2200));
+        let leader = wait_for(&mut world, "another leader", |world| {
+            let is_leading =
+                |member: &usize| matches!(world.role(*member), Some(zk_zab::Role::Leading(_)));
+            let is_serving = |member: &usize| {
+                world
+                    .engine(*member)
+                    .is_some_and(|engine| engine.is_serving())
+            };
+            let mut others = (0..3).filter(|member| *member != former);
+            others.find(|member| is_leading(member) && is_serving(member))
+        });
+        let conn = connect(&mut world, leader, None);
+        let new = recv_connect_response(&mut world, conn).expect("it serves");
+        // They want to go on at the former leader, which answers when it goes on itself.
+        let conns = [&old, &new].map(|session| connect(&mut world, former, Some(session)));
+        for conn in conns {
+            if let Some(response) = recv_connect_response(&mut world, conn) {
+                let is_live = world.engine(leader).is_some_and(|engine| {
+                    let mut sessions = engine.sessions();
+                    sessions.any(|(id, _)| [old.session_id, new.session_id].contains(&id))
+                });
+                assert!(
+                    response.session_id != SessionId(0) || !is_live,
+                    "seed {seed}: a session was refused that lives"
+                );
+            }
+        }
+    }
+}
+
+/// W6: a member has lost its disk, and gets a part of its history back before the power fails. What it had acknowledged is on the leader's disk alone,
+/// which is away. It must not elect the third member, whose disk was slow, nor be elected.
+#[test]
+fn fs_s20_wiped_member_with_partial_log_does_not_vote() {
+    for steps in [15, 25, 35] {
+        let mut scenario = Scenario::new(&mut Rng::with_seed(steps), 3, 0);
+        let result = catch_panic(|| lose_disk_and_power(&mut scenario, steps));
+        assert_eq!(result, Ok(()), "after {steps} steps of the new disk");
+    }
+}
+
+fn lose_disk_and_power(scenario: &mut Scenario, steps: u64) -> Result<(), String> {
+    let election_time = Duration::from_millis(1500);
+    scenario.run_for(election_time / 2)?;
+    assert_eq!(scenario.world.leader(), Some(2));
+    scenario.world.slow_disk(1, election_time);
+    scenario.run_for(Duration::from_millis(50))?;
+    scenario.world.wipe(0);
+    scenario
+        .world
+        .crash_after_disk_steps(0, steps, CrashMode::KeepAll);
+    scenario.world.start(0);
+    let deadline = scenario.world.now() + election_time;
+    while scenario.world.engine(0).is_some() {
+        assert!(scenario.world.now() < deadline, "the disk does not end");
+        scenario.run_for(Duration::from_millis(1))?;
+    }
+    for member in 0..3 {
+        scenario.world.crash(member, CrashMode::LoseAll);
+    }
+    scenario.recover_disks();
+    scenario.start_all_except(Some(2));
+    scenario.run_for(election_time)?;
+    scenario.finish()
+}
+
+/// Random runs rarely keep a partition for as long as the staleness bound of I14.
+#[test]
+fn long_partition_serves_no_stale_reads() {
+    // A follower, an observer, the leader, and the leader with the observer.
+    for (seed, group) in (0..).zip([&[0][..], &[3], &[2], &[2, 3]]) {
+        let mut scenario = Scenario::new(&mut Rng::with_seed(seed), 3, 1);
+        let result = catch_panic(|| {
+            scenario.run_for(Duration::from_secs(1))?;
+            scenario.world.isolate(group);
+            scenario.run_for(Duration::from_secs(7))?;
+            scenario.finish()
+        });
+        assert_eq!(result, Ok(()), "members {group:?} isolated");
+    }
+}

@@ -1,0 +1,191 @@
+//! A scene: an ensemble with clients at work. While time passes, everything is checked that must hold. When all faults are over, the ensemble has
+//! to serve again, and its members have to be equal.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use super::World;
+use super::checks::Checks;
+use super::clients::{Client, SharedState};
+
+/// How long an ensemble may take until it serves again: twice what a leader and its learners have to agree on a history and to find out
+/// that one is gone.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// An assertion in a server is a finding, too.
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().cloned();
+        let text = text.or_else(|| Some((*panic.downcast_ref::<&str>()?).to_owned()));
+        Err(format!("panicked: {}", text.unwrap_or_default()))
+    })
+}
+
+/// Members, clients, and what must hold.
+pub(super) struct Scenario {
+    pub(super) world: World,
+    clients: Vec<Client>,
+    clients_paused: bool,
+    shared: SharedState,
+    checks: Checks,
+    leader: Option<usize>,
+    /// Changes of the leader.
+    pub(super) leader_changes: u64,
+}
+
+impl Scenario {
+    /// Members that are started for the first time, and three clients.
+    pub(super) fn new(rng: &mut Rng, voters: usize, observers: usize) -> Self {
+        Self {
+            world: World::new(rng.u64(..), voters, observers),
+            clients: (0..3).map(|id| Client::new(id, rng.u64(..))).collect(),
+            clients_paused: false,
+            shared: SharedState::default(),
+            checks: Checks::default(),
+            leader: None,
+            leader_changes: 0,
+        }
+    }
+
+    /// Requests of clients that were answered.
+    pub(super) fn replies(&self) -> u64 {
+        self.shared.replies
+    }
+
+    /// Lets time pass, in which the clients work.
+    ///
+    /// # Errors
+    /// What did not hold.
+    pub(super) fn run_for(&mut self, duration: Duration) -> Result<(), String> {
+        let deadline = self.world.now() + duration;
+        while self.world.now() < deadline {
+            let next = self.world.now() + Duration::from_micros(500);
+            self.world.run_until(next);
+            self.checks.check(&mut self.world)?;
+            if let Some(reason) = self.world.unexpected_step_down() {
+                return Err(reason.to_owned());
+            }
+            let leader = self.world.leader();
+            if leader.is_some() && leader != self.leader {
+                self.leader_changes += 1;
+                self.leader = leader;
+            }
+            if self.clients_paused {
+                continue;
+            }
+            for client in &mut self.clients {
+                client.step(&mut self.world, &mut self.shared)?;
+                client.check(self.checks.history())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the clients until the next [`set_clients_busy`](Self::set_clients_busy). They do not even reconnect,
+    /// which would log a transaction.
+    pub(super) fn pause_clients(&mut self) {
+        self.clients_paused = true;
+    }
+
+    /// Whether the clients ask for more.
+    pub(super) fn set_clients_busy(&mut self, is_busy: bool) {
+        self.clients_paused = false;
+        for client in &mut self.clients {
+            client.is_busy = is_busy;
+        }
+    }
+
+    /// Whether all members and all clients are served.
+    pub(super) fn is_healthy(&self) -> bool {
+        let engines = (0..self.world.members()).map(|member| self.world.engine(member));
+        let mut clients = self.clients.iter();
+        engines.flatten().all(|engine| engine.is_serving())
+            && clients.all(Client::is_connected_or_offline)
+    }
+
+    /// Everybody runs and hears everybody.
+    pub(super) fn recover(&mut self) {
+        self.world.interrupt_next_sync(None);
+        self.world.interrupt_next_trunc_or_snap(None);
+        self.world.heal();
+        self.recover_disks();
+        self.start_all_except(None);
+    }
+
+    /// Starts whoever does not run, but for one.
+    pub(super) fn start_all_except(&mut self, except: Option<usize>) {
+        for member in 0..self.world.members() {
+            if Some(member) != except && self.world.engine(member).is_none() {
+                self.world.start(member);
+            }
+        }
+    }
+
+    pub(super) fn recover_disks(&mut self) {
+        for member in 0..self.world.members() {
+            self.world.heal_disk(member);
+        }
+    }
+
+    /// Ends all faults. Everybody has to be served in time, and to have the same in the end.
+    ///
+    /// # Errors
+    /// What did not hold.
+    pub(super) fn finish(&mut self) -> Result<(), String> {
+        self.set_clients_busy(true);
+        self.recover();
+        let since = self.world.now();
+        let deadline = since + RECOVERY_TIMEOUT;
+        while !self.is_healthy()
+            || !self
+                .clients
+                .iter()
+                .all(|client| client.has_acked_write_since(since))
+        {
+            self.clients.iter_mut().for_each(Client::go_online);
+            // A disk may still have failed.
+            self.recover();
+            if self.world.now() > deadline {
+                return Err(self.liveness_error());
+            }
+            self.run_for(Duration::from_millis(20))?;
+        }
+        self.run_for(Duration::from_millis(200))?;
+        self.set_clients_busy(false);
+        let deadline = self.world.now() + RECOVERY_TIMEOUT;
+        while !self.is_quiescent() && self.world.now() < deadline {
+            self.run_for(Duration::from_millis(20))?;
+        }
+        self.checks.check_final(&mut self.world)?;
+        let history = self.checks.history();
+        for client in &mut self.clients {
+            client.check_final(history)?;
+        }
+        self.world.detach_all();
+        self.world.run_until(self.world.now() + RECOVERY_TIMEOUT);
+        self.checks.check(&mut self.world)?;
+        Checks::check_all_expired(self.checks.history())
+    }
+
+    fn liveness_error(&self) -> String {
+        let members = (0..self.world.members()).filter(|member| {
+            let engine = self.world.engine(*member);
+            !engine.is_some_and(|engine| engine.is_serving())
+        });
+        let clients = (0..self.clients.len()).filter(|client| !self.clients[*client].is_idle());
+        let (members, clients): (Vec<_>, Vec<_>) = (members.collect(), clients.collect());
+        format!(
+            "I11: all faults are over, and members {members:?} do not serve, nor are clients {clients:?} served"
+        )
+    }
+
+    /// Whether all members have the same history, and no client waits.
+    fn is_quiescent(&self) -> bool {
+        let engines = (0..self.world.members()).filter_map(|member| self.world.engine(member));
+        let mut last: Vec<_> = engines.map(|engine| engine.tree().last_zxid()).collect();
+        last.dedup();
+        last.len() == 1 && self.clients.iter().all(Client::is_idle)
+    }
+}

@@ -1,0 +1,172 @@
+//! The connections of clients.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use zk_server_lite::pipeline::ConnId;
+
+use super::{Event, MemberIndex, World};
+
+/// A client's connection to a member, by a number that is used once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClientConnId(pub u64);
+
+/// All of them.
+#[derive(Debug, Default)]
+pub(super) struct ClientConns {
+    conns: BTreeMap<ClientConnId, ConnState>,
+    last_id: u64,
+}
+
+#[derive(Debug)]
+struct ConnState {
+    member: MemberIndex,
+    incarnation: u64,
+    engine_conn: ConnId,
+    /// Frames that the member has not taken yet.
+    pending_frames: VecDeque<Bytes>,
+    received: BytesMut,
+    is_open: bool,
+}
+
+impl ClientConns {
+    /// The member at which a connection ends.
+    pub(super) fn member_of(&self, conn: ClientConnId) -> Option<MemberIndex> {
+        Some(self.conns.get(&conn)?.member)
+    }
+
+    /// A member is gone.
+    pub(super) fn close_all_to(&mut self, member: MemberIndex) {
+        for state in self
+            .conns
+            .values_mut()
+            .filter(|state| state.member == member)
+        {
+            state.is_open = false;
+        }
+    }
+}
+
+impl World {
+    /// Connects a client to a member. The connection is closed if nobody is there.
+    pub fn attach(&mut self, member: usize) -> ClientConnId {
+        self.client_conns.last_id += 1;
+        let conn = ClientConnId(self.client_conns.last_id);
+        let (now, incarnation) = (self.now, self.hosts[member].incarnation);
+        let engine_conn = self.running(member, incarnation).map(|running| {
+            let engine_conn = running.next_conn_id();
+            running
+                .engine
+                .attach(engine_conn, [127, 0, 0, 1].into(), now);
+            engine_conn
+        });
+        let state = ConnState {
+            member,
+            incarnation,
+            engine_conn: engine_conn.unwrap_or(ConnId(0)),
+            pending_frames: VecDeque::new(),
+            received: BytesMut::new(),
+            is_open: engine_conn.is_some(),
+        };
+        self.client_conns.conns.insert(conn, state);
+        conn
+    }
+
+    /// A client sends a frame. It arrives a little later.
+    pub fn send_frame(&mut self, conn: ClientConnId, frame: Bytes) {
+        self.send_frame_delayed(conn, frame, Duration::from_micros(100));
+    }
+
+    /// Sends a frame that the network delays. Later frames must not have a shorter delay.
+    pub fn send_frame_delayed(&mut self, conn: ClientConnId, frame: Bytes, delay: Duration) {
+        self.schedule(delay, Event::Frame(conn, frame));
+    }
+
+    /// Closes every client connection.
+    pub fn detach_all(&mut self) {
+        while let Some((&conn, _)) = self.client_conns.conns.first_key_value() {
+            self.detach(conn);
+        }
+    }
+
+    /// What has arrived at a client since the last call, and whether its connection is open.
+    pub fn receive(&mut self, conn: ClientConnId) -> (BytesMut, bool) {
+        match self.client_conns.conns.get_mut(&conn) {
+            Some(state) => (state.received.split(), state.is_open),
+            None => (BytesMut::new(), false),
+        }
+    }
+
+    /// A client ends its connection.
+    pub fn detach(&mut self, conn: ClientConnId) {
+        if let Some(state) = self.client_conns.conns.remove(&conn)
+            && state.is_open
+            && let Some(running) = self.running(state.member, state.incarnation)
+        {
+            running.engine.detach(state.engine_conn);
+            self.drain(state.member);
+        }
+    }
+
+    /// A client's frame has arrived.
+    pub(super) fn frame(&mut self, conn: ClientConnId, frame: Bytes) {
+        if let Some(state) = self.client_conns.conns.get_mut(&conn) {
+            state.pending_frames.push_back(frame);
+            let member = state.member;
+            self.deliver_frames(conn);
+            self.drain(member);
+        }
+    }
+
+    /// Offers a client's frames to its member, which may leave them for later.
+    fn deliver_frames(&mut self, conn: ClientConnId) {
+        let (now, wall_ms) = (self.now, self.wall_ms());
+        let Some(state) = self.client_conns.conns.get_mut(&conn) else {
+            return;
+        };
+        let host = &mut self.hosts[state.member];
+        let running = host.running.as_mut();
+        let Some(running) = running.filter(|_| host.incarnation == state.incarnation) else {
+            return;
+        };
+        while let Some(frame) = state.pending_frames.front()
+            && running
+                .engine
+                .handle_frame(state.engine_conn, frame, now, wall_ms)
+        {
+            state.pending_frames.pop_front();
+        }
+    }
+
+    /// Takes what an engine has for a client.
+    pub(super) fn collect_output(
+        &mut self,
+        member: MemberIndex,
+        incarnation: u64,
+        engine_conn: ConnId,
+    ) {
+        let is_match = |state: &ConnState| {
+            (state.member, state.incarnation, state.engine_conn)
+                == (member, incarnation, engine_conn)
+        };
+        let mut conns = self.client_conns.conns.iter_mut();
+        let Some((conn, state)) = conns.find(|(_, state)| is_match(state)) else {
+            return;
+        };
+        let conn = *conn;
+        let host = &mut self.hosts[member];
+        let Some(running) = &mut host.running else {
+            return;
+        };
+        if let Some(out) = running.engine.output(engine_conn) {
+            state.received.unsplit(out.split());
+        }
+        if running.engine.close_reason(engine_conn).is_some() {
+            state.is_open = false;
+            running.engine.detach(engine_conn);
+            return;
+        }
+        self.deliver_frames(conn);
+    }
+}

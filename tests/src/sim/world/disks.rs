@@ -1,0 +1,184 @@
+//! What the members write, and what their disks make of it.
+
+use std::time::Duration;
+
+use zk_server_lite::pipeline::PeerEvent;
+use zk_server_lite::storage::StorageError;
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
+use zk_zab::{Ticket, Write};
+
+use super::{DEFAULT_DISK_LATENCY, Event, MemberIndex, World};
+use crate::sim::member::{DiskJob, RunningMember};
+
+impl World {
+    /// A member ends, and its disk is gone.
+    pub fn wipe(&mut self, member: usize) {
+        self.crash(member, CrashMode::KeepAll);
+        self.hosts[member].disk = MemoryDisk::new();
+        self.recorder.on_wipe(self.now, member);
+    }
+
+    /// Each write of a member takes up to so long from now on.
+    pub fn slow_disk(&mut self, member: usize, latency: Duration) {
+        self.hosts[member].disk_latency = latency;
+        self.recorder.trace(self.now, || {
+            format!("the disk of {member} takes up to {latency:?}")
+        });
+    }
+
+    /// One of the next writes of a member fails, and the member ends.
+    pub fn fail_disk(&mut self, member: usize, after: u64) {
+        self.hosts[member].disk.fail_sync_after(after);
+        self.recorder.trace(self.now, || {
+            format!("the disk of {member} fails after {after} more writes")
+        });
+    }
+
+    /// A member ends after so many more steps of its disk, also in the middle of a write, and its disk keeps what such a crash leaves.
+    pub fn crash_after_disk_steps(&mut self, member: usize, after: u64, crash: CrashMode) {
+        self.hosts[member].pending_crash = Some(crash);
+        self.hosts[member].disk.power_off_after(after);
+        self.recorder.trace(self.now, || {
+            format!("the disk of {member} ends after {after} more steps")
+        });
+    }
+
+    /// Ends [`slow_disk`](Self::slow_disk), [`fail_disk`](Self::fail_disk) and [`crash_after_disk_steps`](Self::crash_after_disk_steps).
+    pub fn heal_disk(&mut self, member: usize) {
+        let host = &mut self.hosts[member];
+        host.disk_latency = DEFAULT_DISK_LATENCY;
+        host.pending_crash = None;
+        host.disk.fail_sync_after(u64::MAX);
+        host.disk.power_off_after(u64::MAX);
+    }
+
+    /// A member begins to write a snapshot, unless it does already.
+    pub fn start_snapshot(&mut self, member: usize) {
+        let host = &mut self.hosts[member];
+        if let Some(running) = host
+            .running
+            .as_mut()
+            .filter(|current| current.snapshot.is_none())
+        {
+            running.start_snapshot(&host.disk);
+            self.recorder
+                .trace(self.now, || format!("member {member} begins a snapshot"));
+            let event = Event::WriteSnapshot(member, host.incarnation);
+            self.schedule(Duration::from_micros(500), event);
+        }
+    }
+
+    /// What a member wants to have written.
+    pub(super) fn queue_write(
+        &mut self,
+        member: MemberIndex,
+        incarnation: u64,
+        ticket: Ticket,
+        queue_write: Write,
+    ) {
+        let bug = self.bug;
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        if matches!(queue_write, Write::Truncate(_) | Write::InstallSnapshot(_)) {
+            // It would mix two states.
+            running.snapshot = None;
+        }
+        match bug {
+            Some(bug) => self.queue_write_with_bug(bug, member, ticket, queue_write),
+            None => running.jobs.push_back(DiskJob::Write(ticket, queue_write)),
+        }
+    }
+
+    /// A disk that has something to do begins.
+    pub(super) fn start_disk_io(&mut self, member: MemberIndex, incarnation: u64) {
+        let max_us = self.hosts[member].disk_latency.as_micros();
+        let max_us = u64::try_from(max_us).unwrap_or(u64::MAX);
+        let latency = Duration::from_micros(self.rng.u64(100..max_us));
+        if let Some(running) = self.running(member, incarnation)
+            && !running.jobs.is_empty()
+            && !running.is_writing
+        {
+            running.is_writing = true;
+            self.schedule(latency, Event::DiskIoDone(member, incarnation));
+        }
+    }
+
+    /// A disk is done with some of it.
+    pub(super) fn on_disk_io_done(&mut self, member: MemberIndex, incarnation: u64) {
+        // A crash may come between any two writes.
+        let max_batch = self.rng.usize(1..=20);
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        running.is_writing = false;
+        let (mut writes, mut last) = (Vec::new(), None);
+        while writes.len() < max_batch
+            && let Some(job) = running.next_write()
+        {
+            match job {
+                DiskJob::Write(ticket, write) => {
+                    last = Some(ticket);
+                    writes.push(write);
+                }
+                DiskJob::Skip(ticket) => last = Some(ticket),
+                DiskJob::Rebuild => {}
+            }
+        }
+        let stored = match self.bug {
+            Some(bug) => self.store_with_bug(bug, member, writes),
+            None => self.store(member, writes),
+        };
+        if stored.is_err() {
+            self.crash_on_disk_error(member);
+            return;
+        }
+        if let Some(last) = last {
+            self.on_peer_event(member, incarnation, PeerEvent::Persisted(last));
+        }
+        if self
+            .running(member, incarnation)
+            .is_some_and(RunningMember::take_rebuild)
+        {
+            self.rebuild(member, incarnation);
+        }
+    }
+
+    pub(super) fn store(
+        &mut self,
+        member: MemberIndex,
+        writes: Vec<Write>,
+    ) -> Result<(), StorageError> {
+        let running = self.hosts[member].running.as_mut();
+        running.map_or(Ok(()), |running| running.store.write(writes))
+    }
+
+    /// A member reads its state again.
+    fn rebuild(&mut self, member: MemberIndex, incarnation: u64) {
+        let stale = self.rebuild_with_bug(member);
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        match stale.map_or_else(|| running.store.rebuild(), Ok) {
+            Ok(database) => {
+                self.on_peer_event(member, incarnation, PeerEvent::Rebuilt(Box::new(database)))
+            }
+            Err(_) => self.crash_on_disk_error(member),
+        }
+    }
+
+    /// What the disk of a member has is not known. The member ends, as it does.
+    fn crash_on_disk_error(&mut self, member: MemberIndex) {
+        let crash = self.hosts[member].pending_crash;
+        let crash = crash.unwrap_or_else(|| self.random_crash());
+        self.crash(member, crash);
+    }
+
+    pub(super) fn random_crash(&mut self) -> CrashMode {
+        match self.rng.u8(0..3) {
+            0 => CrashMode::KeepAll,
+            1 => CrashMode::LoseAll,
+            _ => CrashMode::Tear(self.rng.u64(..)),
+        }
+    }
+}

@@ -1,0 +1,409 @@
+//! What disks and networks do if a fault is put back. Each has an occasion when something happens that would not happen without it: a fault that
+//! never has one cannot be found.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use zk_proto::Zxid;
+use zk_proto::quorum::QuorumMessage;
+use zk_server_lite::pipeline::{Database, PeerEvent};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::{Disk, DiskFile, StorageError, VERSION_DIR};
+use zk_zab::{QuorumConnId, Ticket, Write};
+
+use super::{Event, MemberIndex, World};
+use crate::sim::bugs::Bug;
+use crate::sim::member::{DATA_DIR, DiskJob, RunningMember, SyncPhase};
+
+/// What a member with a fault keeps besides.
+#[derive(Debug, Default)]
+pub(in crate::sim) struct BugState {
+    /// What is to be written when the leader says NEWLEADER.
+    deferred: Vec<(Ticket, Write)>,
+    /// The log was cut since the leader began to give its history.
+    is_truncated: bool,
+    /// The state from before the log was cut.
+    stale_database: Option<Database>,
+    /// What was written last.
+    last_append: Option<(Zxid, Write)>,
+    /// What came from a leader before NEWLEADER.
+    synced: BTreeSet<Zxid>,
+}
+
+impl World {
+    /// The fault has shown itself.
+    fn count_bug_trigger(&mut self) {
+        self.bug_triggers += 1;
+    }
+
+    fn has_bug(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    /// A member wants this to be written.
+    pub(super) fn queue_write_with_bug(
+        &mut self,
+        bug: Bug,
+        member: MemberIndex,
+        ticket: Ticket,
+        write: Write,
+    ) {
+        let incarnation = self.hosts[member].incarnation;
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        let state = &mut running.bug_state;
+        let is_history = matches!(
+            write,
+            Write::Append(_) | Write::CurrentEpoch(_) | Write::MayHaveLostLog(_)
+        );
+        let defer = match bug {
+            Bug::EpochBeforeHistory => is_history,
+            Bug::HistoryNotPersisted => is_history && state.is_truncated,
+            Bug::SnapshotNotPersisted => {
+                matches!(write, Write::InstallSnapshot(_)) || !state.deferred.is_empty()
+            }
+            _ => false,
+        };
+        if defer && running.sync_phase != SyncPhase::Idle {
+            state.deferred.push((ticket, write));
+            return;
+        }
+        let truncated_to = match &write {
+            Write::Truncate(last) | Write::InstallSnapshot(last) => Some(*last),
+            Write::Append(txn) => {
+                state.last_append = Some((txn.zxid, write.clone()));
+                None
+            }
+            _ => None,
+        };
+        running.jobs.push_back(DiskJob::Write(ticket, write));
+        let Some(truncated_to) = truncated_to else {
+            if bug == Bug::AckBeforeFsync {
+                let written = Event::Peer(member, incarnation, PeerEvent::Persisted(ticket));
+                self.schedule(Duration::ZERO, written);
+            }
+            return;
+        };
+        state.is_truncated = true;
+        state.synced.clear();
+        match bug {
+            Bug::UncommittedTailInMemory => state.stale_database = running.store.rebuild().ok(),
+            Bug::WriteAfterTruncate => {
+                if let Some((zxid, late)) = state.last_append.take()
+                    && zxid > truncated_to
+                {
+                    running.jobs.push_back(DiskJob::Write(ticket, late));
+                    self.count_bug_trigger();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The leader has said NEWLEADER, and the member has heard it.
+    pub(super) fn flush_deferred(&mut self, member: MemberIndex) {
+        let is_early = self.has_bug(Bug::EpochBeforeHistory);
+        let incarnation = self.hosts[member].incarnation;
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        let mut deferred = std::mem::take(&mut running.bug_state.deferred);
+        let is_epoch = |write: &Write| matches!(write, Write::CurrentEpoch(_));
+        let last = deferred.iter().rposition(|(_, write)| is_epoch(write));
+        let last = last.filter(|last| is_early && *last > 0);
+        if let Some(last) = last {
+            let tickets: Vec<_> = deferred.iter().map(|(ticket, _)| *ticket).collect();
+            let epoch = deferred.remove(last);
+            deferred.retain(|(_, write)| !is_epoch(write));
+            deferred.insert(0, epoch);
+            // The answers keep their order all the same.
+            let tickets = &tickets[tickets.len() - deferred.len()..];
+            for ((slot, _), ticket) in deferred.iter_mut().zip(tickets) {
+                *slot = *ticket;
+            }
+        }
+        let deferred = deferred.into_iter();
+        let deferred = deferred.map(|(ticket, write)| DiskJob::Write(ticket, write));
+        running.jobs.extend(deferred);
+        if last.is_some() {
+            self.count_bug_trigger();
+        }
+    }
+
+    /// The member gives up what it was doing.
+    pub(super) fn abandon_deferred(&mut self, member: MemberIndex) {
+        // Only the memory has it, and that counts.
+        let is_lost = !self.has_bug(Bug::EpochBeforeHistory);
+        let incarnation = self.hosts[member].incarnation;
+        let Some(running) = self.running(member, incarnation) else {
+            return;
+        };
+        running.bug_state.is_truncated = false;
+        let deferred = std::mem::take(&mut running.bug_state.deferred);
+        let is_triggered = is_lost && !deferred.is_empty();
+        running
+            .jobs
+            .extend(deferred.into_iter().map(|(ticket, write)| {
+                if is_lost {
+                    DiskJob::Skip(ticket)
+                } else {
+                    DiskJob::Write(ticket, write)
+                }
+            }));
+        if is_triggered {
+            self.count_bug_trigger();
+        }
+    }
+
+    /// The disk is at work.
+    pub(super) fn store_with_bug(
+        &mut self,
+        bug: Bug,
+        member: MemberIndex,
+        mut writes: Vec<Write>,
+    ) -> Result<(), StorageError> {
+        let host = &mut self.hosts[member];
+        let (disk, is_crashing) = (host.disk.clone(), host.pending_crash.is_some());
+        let Some(running) = &mut host.running else {
+            return Ok(());
+        };
+        match bug {
+            Bug::EpochAfterHistory => {
+                let is_epoch = |write: &Write| matches!(write, Write::CurrentEpoch(_));
+                let is_late = writes
+                    .windows(2)
+                    .any(|pair| is_epoch(&pair[0]) && matches!(pair[1], Write::Append(_)));
+                if is_late {
+                    // What cuts the log or replaces it keeps its place.
+                    writes.sort_by_key(is_epoch);
+                    self.count_bug_trigger();
+                }
+                self.store(member, writes)
+            }
+            Bug::SnapshotSurvivesTruncate => {
+                for write in writes {
+                    let survivors = match &write {
+                        Write::Truncate(last) => snapshots_after(&disk, *last),
+                        _ => Vec::new(),
+                    };
+                    running.store.write([write])?;
+                    for (name, content) in &survivors {
+                        disk.put(&Path::new(DATA_DIR).join(VERSION_DIR).join(name), content);
+                        self.bug_triggers += 1;
+                    }
+                }
+                Ok(())
+            }
+            Bug::WriteErrorIgnored => match running.store.write(writes) {
+                Err(_) if !is_crashing => {
+                    // The failed write is gone, and the disk is well again.
+                    host.disk = disk.crash(CrashMode::LoseAll);
+                    running.snapshot = None;
+                    running.store = RunningMember::open(Arc::new(host.disk.clone()))?.0;
+                    for job in &mut running.jobs {
+                        if let DiskJob::Write(ticket, _) = job {
+                            *job = DiskJob::Skip(*ticket);
+                        }
+                    }
+                    self.count_bug_trigger();
+                    // It gives up its role, and looks for a leader with what it has in memory.
+                    self.close_quorum_conns(member);
+                    Ok(())
+                }
+                result => result,
+            },
+            _ => running.store.write(writes),
+        }
+    }
+
+    /// The state that a member reads from its disk.
+    pub(super) fn rebuild_with_bug(&mut self, member: MemberIndex) -> Option<Database> {
+        let running = self.hosts[member].running.as_mut()?;
+        let stale_database = running.bug_state.stale_database.take()?;
+        self.count_bug_trigger();
+        Some(stale_database)
+    }
+
+    /// A member ends, and its disk with it.
+    pub(super) fn on_crash_with_bug(&mut self, member: MemberIndex) {
+        let running = self.hosts[member].running.as_ref();
+        let is_early = self.has_bug(Bug::AckBeforeFsync)
+            && running.is_some_and(|running| !running.jobs.is_empty());
+        if is_early {
+            self.count_bug_trigger();
+        }
+    }
+
+    /// The disk from which a member starts.
+    pub(super) fn startup_disk(
+        &mut self,
+        member: MemberIndex,
+    ) -> (Arc<dyn Disk>, Option<Arc<AtomicBool>>) {
+        let disk = self.hosts[member].disk.clone();
+        if !self.has_bug(Bug::NoFsyncOnStart) {
+            return (Arc::new(disk), None);
+        }
+        if logs(&disk) == logs(&disk.crash(CrashMode::LoseAll)) {
+            return (Arc::new(disk), None);
+        }
+        self.count_bug_trigger();
+        let fsync_enabled = Arc::new(AtomicBool::new(false));
+        let no_fsync = NoFsyncDisk {
+            disk,
+            fsync_enabled: Arc::clone(&fsync_enabled),
+        };
+        (Arc::new(no_fsync), Some(fsync_enabled))
+    }
+
+    /// A learner has heard this from its leader.
+    pub(super) fn on_message_with_bug(&mut self, member: MemberIndex, message: &QuorumMessage) {
+        if let Some(running) = &mut self.hosts[member].running
+            && let QuorumMessage::Commit(zxid) = message
+            && running.sync_phase == SyncPhase::Syncing
+        {
+            running.bug_state.synced.insert(*zxid);
+        }
+    }
+
+    /// A leader says this, before NEWLEADER or behind it. Whether the learner hears it.
+    pub(super) fn should_send_with_bug(
+        &mut self,
+        member: MemberIndex,
+        conn_id: QuorumConnId,
+        message: &QuorumMessage,
+    ) -> bool {
+        let (QuorumMessage::Proposal(zxid, _) | QuorumMessage::Commit(zxid)) = message else {
+            return true;
+        };
+        let running = self.hosts[member].running.as_ref();
+        let is_missing = self.has_bug(Bug::CommittedLogGap)
+            && self.network.syncing.contains(&(member, conn_id))
+            && running.is_some_and(|running| running.bug_state.synced.contains(zxid));
+        if is_missing {
+            self.count_bug_trigger();
+        }
+        !is_missing
+    }
+
+    /// What is committed before a learner is told that it is up to date. Whether it takes that.
+    pub(super) fn should_send_early_commit(&mut self) -> bool {
+        let is_lost = self.has_bug(Bug::CommitSkipped);
+        if is_lost {
+            self.count_bug_trigger();
+        }
+        !is_lost
+    }
+}
+
+/// The files of a member whose names begin so.
+fn files(disk: &MemoryDisk, prefix: &str) -> VecDeque<(String, Vec<u8>)> {
+    let dir = Path::new(DATA_DIR).join(VERSION_DIR);
+    let names = disk.list(&dir).unwrap_or_default().into_iter();
+    let names = names.filter(|name| name.starts_with(prefix));
+    let read = names.filter_map(|name| Some((name.clone(), disk.content(&dir.join(name))?)));
+    read.collect()
+}
+
+fn logs(disk: &MemoryDisk) -> VecDeque<(String, Vec<u8>)> {
+    files(disk, "log.")
+}
+
+fn snapshots_after(disk: &MemoryDisk, last: Zxid) -> Vec<(String, Vec<u8>)> {
+    let is_after = |name: &str| {
+        let zxid = name.strip_prefix("snapshot.");
+        let zxid = zxid.and_then(|zxid| i64::from_str_radix(zxid, 16).ok());
+        zxid.is_some_and(|zxid| Zxid(zxid) > last)
+    };
+    let files = files(disk, "snapshot.").into_iter();
+    files.filter(|(name, _)| is_after(name)).collect()
+}
+
+/// A disk that forces nothing at first.
+#[derive(Debug)]
+struct NoFsyncDisk {
+    disk: MemoryDisk,
+    fsync_enabled: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+struct NoFsyncFile {
+    file: Arc<dyn DiskFile>,
+    fsync_enabled: Arc<AtomicBool>,
+}
+
+impl NoFsyncDisk {
+    fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        let fsync_enabled = Arc::clone(&self.fsync_enabled);
+        Arc::new(NoFsyncFile {
+            file,
+            fsync_enabled,
+        })
+    }
+}
+
+impl Disk for NoFsyncDisk {
+    fn is_shared(&self) -> bool {
+        self.disk.is_shared()
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.disk.list(dir)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        self.disk.create_dir(dir)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.file(self.disk.create(path)?))
+    }
+
+    fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.file(self.disk.open(path, write)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.disk.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        if self.fsync_enabled.load(Ordering::Relaxed) {
+            return self.disk.sync_dir(dir);
+        }
+        Ok(())
+    }
+}
+
+impl DiskFile for NoFsyncFile {
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file.read_at(buf, offset)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_at(bytes, offset)
+    }
+
+    fn set_size(&self, size: u64) -> io::Result<()> {
+        self.file.set_size(size)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        if self.fsync_enabled.load(Ordering::Relaxed) {
+            return self.file.sync();
+        }
+        Ok(())
+    }
+}

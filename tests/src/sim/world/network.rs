@@ -1,0 +1,389 @@
+//! What the members say to each other, and how it arrives: late, in order, or not at all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use zk_proto::quorum::{QuorumMessage, ServerId};
+use zk_server_lite::pipeline::{PeerEvent, SnapshotDecoder};
+use zk_server_lite::time::Time;
+use zk_zab::QuorumConnId;
+
+use super::{Event, MemberIndex, World};
+use crate::sim::bugs::Bug;
+use crate::sim::member::SyncPhase;
+use crate::sim::tamper::Tamper;
+
+/// A connection between two quorum ports: each end with its member and its number there.
+#[derive(Debug, Clone, Copy)]
+struct QuorumConn {
+    ends: [(MemberIndex, u64, QuorumConnId); 2],
+}
+
+impl QuorumConn {
+    fn connects(&self, one: MemberIndex, other: MemberIndex) -> bool {
+        let [(a, ..), (b, ..)] = self.ends;
+        (a, b) == (one, other) || (b, a) == (one, other)
+    }
+}
+
+/// What is between the members.
+#[derive(Debug, Default)]
+pub(super) struct Network {
+    conns: Vec<QuorumConn>,
+    /// When the last message on each way between members arrives: none overtakes another.
+    arrivals: BTreeMap<(MemberIndex, MemberIndex), Time>,
+    /// Pairs that hear nothing of each other.
+    partitioned: BTreeSet<(MemberIndex, MemberIndex)>,
+    /// Images that are on their way.
+    snapshot_readers: BTreeMap<(MemberIndex, QuorumConnId), SnapshotDecoder>,
+    /// Where a leader gives its history, and has not said NEWLEADER yet.
+    pub(super) syncing: BTreeSet<(MemberIndex, QuorumConnId)>,
+    /// Where UPTODATE waits for the commits behind it.
+    delayed_up_to_date: Vec<QuorumConnId>,
+}
+
+impl World {
+    fn is_partitioned(&self, from: MemberIndex, to: MemberIndex) -> bool {
+        self.network.partitioned.contains(&(from, to))
+    }
+
+    /// Something is sent from one member to another: it arrives a little later, behind what was sent before.
+    fn send(&mut self, from: MemberIndex, to: MemberIndex, event: Event) {
+        let delay = Duration::from_micros(self.rng.u64(50..2000));
+        let last = self.network.arrivals.entry((from, to)).or_default();
+        let arrives = (self.now + delay).max(*last);
+        *last = arrives;
+        self.schedule_at(arrives, event);
+    }
+
+    fn send_event(&mut self, from: MemberIndex, to: MemberIndex, event: PeerEvent) {
+        let incarnation = self.hosts[to].incarnation;
+        self.send(from, to, Event::Peer(to, incarnation, event));
+    }
+
+    /// Two members that run and hear each other connect their election ports.
+    pub(super) fn connect_election(&mut self, one: MemberIndex, other: MemberIndex) {
+        let is_running = |member: MemberIndex| self.hosts[member].running.is_some();
+        if one == other || !is_running(one) || !is_running(other) || self.is_partitioned(one, other)
+        {
+            return;
+        }
+        for (to, from) in [(one, other), (other, one)] {
+            let event = PeerEvent::ElectionConnectionChanged(self.hosts[from].id, true);
+            self.send_event(from, to, event);
+        }
+    }
+
+    /// A member is gone, and the others hear of it. What it has said last may be lost with its machine.
+    pub(super) fn disconnect(&mut self, member: MemberIndex, host_failed: bool) {
+        let ends = self.network.conns.iter().map(|conn| conn.ends);
+        let ends = ends.filter(|ends| host_failed && ends.iter().any(|end| end.0 == member));
+        for (to, _, conn_id) in ends.flatten().collect::<Vec<_>>() {
+            if to != member && self.rng.bool() {
+                self.drop_in_flight(to, conn_id);
+            }
+        }
+        self.close_where(|conn| conn.ends.iter().any(|(end, ..)| *end == member));
+        let id = self.hosts[member].id;
+        for other in 0..self.members() {
+            if other != member && self.hosts[other].running.is_some() {
+                self.send_event(
+                    member,
+                    other,
+                    PeerEvent::ElectionConnectionChanged(id, false),
+                );
+            }
+        }
+    }
+
+    /// Ends all connections of a member's quorum port.
+    pub(super) fn close_quorum_conns(&mut self, member: MemberIndex) {
+        self.close_where(|conn| conn.ends.iter().any(|(end, ..)| *end == member));
+    }
+
+    /// Ends a connection between quorum ports.
+    pub(super) fn close(&mut self, member: MemberIndex, conn_id: QuorumConnId) {
+        self.close_where(|conn| {
+            conn.ends
+                .iter()
+                .any(|end| (end.0, end.2) == (member, conn_id))
+        });
+    }
+
+    fn close_where(&mut self, should_close: impl Fn(&QuorumConn) -> bool) {
+        let closed: Vec<_> = self
+            .network
+            .conns
+            .extract_if(.., |conn| should_close(conn))
+            .collect();
+        for QuorumConn { ends: [one, other] } in closed {
+            for ((from, _, from_conn_id), (to, incarnation, conn_id)) in
+                [(one, other), (other, one)]
+            {
+                self.network.syncing.remove(&(from, from_conn_id));
+                let event = Event::Peer(to, incarnation, PeerEvent::QuorumDisconnected(conn_id));
+                self.send(from, to, event);
+            }
+        }
+    }
+
+    /// These members hear nothing of the others any more, and the others nothing of them.
+    pub fn isolate(&mut self, group: &[usize]) {
+        self.recorder
+            .trace(self.now, || format!("members {group:?} are cut off"));
+        for one in 0..self.members() {
+            for other in 0..self.members() {
+                if group.contains(&one) != group.contains(&other) {
+                    self.network.partitioned.insert((one, other));
+                }
+            }
+        }
+    }
+
+    /// Nothing gets from the first to the second any more.
+    pub fn partition(&mut self, from: usize, to: usize) {
+        if from != to {
+            self.network.partitioned.insert((from, to));
+            self.recorder
+                .trace(self.now, || format!("{to} hears nothing of {from}"));
+        }
+    }
+
+    /// Everybody hears everybody again. Connections that were silent are found to be broken.
+    pub fn heal(&mut self) {
+        let partitioned = std::mem::take(&mut self.network.partitioned);
+        if !partitioned.is_empty() {
+            self.recorder.trace(self.now, || {
+                format!("{partitioned:?} hear each other again")
+            });
+        }
+        for (one, other) in partitioned {
+            let id = self.hosts[one].id;
+            self.send_event(one, other, PeerEvent::ElectionConnectionChanged(id, false));
+            self.close_where(|conn| conn.connects(one, other));
+            self.connect_election(one, other);
+        }
+    }
+
+    /// Somebody connects to a quorum port.
+    pub(super) fn connect_quorum(
+        &mut self,
+        from: MemberIndex,
+        conn_id: QuorumConnId,
+        to: ServerId,
+    ) {
+        let (incarnation, to) = (self.hosts[from].incarnation, self.index_of(to));
+        self.send(from, to, Event::Connect(from, incarnation, conn_id, to));
+    }
+
+    pub(super) fn on_connect(
+        &mut self,
+        from: MemberIndex,
+        incarnation: u64,
+        conn_id: QuorumConnId,
+        to: MemberIndex,
+    ) {
+        let ours = (from, incarnation, conn_id);
+        let is_reachable = !self.is_partitioned(from, to) && !self.is_partitioned(to, from);
+        let acceptor = self.hosts[to].running.as_mut().filter(|_| is_reachable);
+        let theirs = acceptor.and_then(|running| running.engine.next_quorum_conn_id());
+        let Some(theirs) = theirs else {
+            self.on_peer_event(from, incarnation, PeerEvent::QuorumDisconnected(conn_id));
+            return;
+        };
+        let their_incarnation = self.hosts[to].incarnation;
+        self.network.conns.push(QuorumConn {
+            ends: [ours, (to, their_incarnation, theirs)],
+        });
+        self.on_peer_event(to, their_incarnation, PeerEvent::QuorumConnected(theirs));
+        self.on_peer_event(from, incarnation, PeerEvent::QuorumConnected(conn_id));
+    }
+
+    /// A member says something on the election port.
+    pub(super) fn send_vote(
+        &mut self,
+        member: MemberIndex,
+        to: ServerId,
+        notification: zk_proto::quorum::Notification,
+    ) {
+        let to = self.index_of(to);
+        if !self.is_partitioned(member, to) && self.hosts[to].running.is_some() {
+            let event = PeerEvent::Vote(self.hosts[member].id, notification);
+            self.send_event(member, to, event);
+        }
+    }
+
+    /// A member says something on a quorum port.
+    pub(super) fn send_message(
+        &mut self,
+        member: MemberIndex,
+        conn_id: QuorumConnId,
+        mut message: QuorumMessage,
+    ) {
+        match &mut message {
+            // Who is taken for a member of Apache ZooKeeper hears of each commit. Otherwise the next one would make up for it (B9).
+            QuorumMessage::FollowerInfo(_, info) | QuorumMessage::ObserverInfo(_, info)
+                if self.bug == Some(Bug::CommitSkipped) && self.rng.u8(0..4) == 0 =>
+            {
+                info.extension = Bytes::new();
+            }
+            QuorumMessage::Diff(_) | QuorumMessage::Trunc(_) | QuorumMessage::Snap(_) => {
+                self.network.syncing.insert((member, conn_id));
+            }
+            QuorumMessage::NewLeader(..) => {
+                self.network.syncing.remove(&(member, conn_id));
+            }
+            // Leaders of Apache ZooKeeper tell a learner what is committed before they say that it is up to date (H3).
+            QuorumMessage::UpToDate if self.rng.bool() => {
+                self.network.delayed_up_to_date.push(conn_id);
+                return;
+            }
+            QuorumMessage::Commit(_) if self.network.delayed_up_to_date.contains(&conn_id) => {
+                if !self.should_send_early_commit() {
+                    return;
+                }
+            }
+            _ => self.flush_up_to_date(member, |delayed| delayed == conn_id),
+        }
+        if self.bug.is_none() || self.should_send_with_bug(member, conn_id, &message) {
+            self.forward(member, conn_id, message);
+        }
+    }
+
+    /// Says UPTODATE where it has waited.
+    pub(super) fn flush_up_to_date(
+        &mut self,
+        member: MemberIndex,
+        is_due: impl Fn(QuorumConnId) -> bool,
+    ) {
+        let due = self
+            .network
+            .delayed_up_to_date
+            .extract_if(.., |conn_id| is_due(*conn_id));
+        for conn_id in due.collect::<Vec<_>>() {
+            self.forward(member, conn_id, QuorumMessage::UpToDate);
+        }
+    }
+
+    fn forward(&mut self, member: MemberIndex, conn_id: QuorumConnId, message: QuorumMessage) {
+        if let Some((to, incarnation, theirs)) = self.other_end(member, conn_id) {
+            let event = PeerEvent::Message(theirs, message);
+            self.send(member, to, Event::Peer(to, incarnation, event));
+        }
+    }
+
+    pub(super) fn send_snapshot_chunk(
+        &mut self,
+        member: MemberIndex,
+        conn_id: QuorumConnId,
+        bytes: Bytes,
+    ) {
+        if let Some((to, incarnation, theirs)) = self.other_end(member, conn_id) {
+            self.send(
+                member,
+                to,
+                Event::SnapshotChunk(to, incarnation, theirs, bytes),
+            );
+        }
+    }
+
+    /// A piece of an image has come.
+    pub(super) fn on_snapshot_chunk(
+        &mut self,
+        member: MemberIndex,
+        incarnation: u64,
+        conn_id: QuorumConnId,
+        bytes: &Bytes,
+    ) {
+        let reader = self.network.snapshot_readers.remove(&(member, conn_id));
+        if self.is_broken(member, conn_id) || self.running(member, incarnation).is_none() {
+            return;
+        }
+        let mut reader = reader.expect("it was announced");
+        let is_last = reader.decode_chunk(bytes.clone());
+        let is_last = is_last.expect("a leader's image is whole");
+        if let Some((to, incarnation, theirs)) = self.other_end(member, conn_id) {
+            // The leader makes the next piece.
+            let event = PeerEvent::SnapshotProgress(theirs);
+            self.send(member, to, Event::Peer(to, incarnation, event));
+        }
+        if !is_last {
+            self.network
+                .snapshot_readers
+                .insert((member, conn_id), reader);
+            return self.on_peer_event(member, incarnation, PeerEvent::SnapshotProgress(conn_id));
+        }
+        let (database, chunks) = reader.finish();
+        if let Some(running) = self.running(member, incarnation) {
+            running.store.stage_snapshot(chunks);
+        }
+        self.on_peer_event(
+            member,
+            incarnation,
+            PeerEvent::SnapshotReceived(conn_id, Box::new(database)),
+        );
+    }
+
+    /// A member hears something from its leader, or from a learner.
+    pub(super) fn on_message(
+        &mut self,
+        member: MemberIndex,
+        incarnation: u64,
+        conn_id: QuorumConnId,
+        mut message: QuorumMessage,
+    ) {
+        if self.running(member, incarnation).is_none()
+            || self.interrupt_if_due(member, conn_id, &message)
+        {
+            return;
+        }
+        if let Some((_, tamper)) = self.tampered.filter(|(target, _)| *target == member)
+            && tamper.apply(&mut message)
+            && tamper == Tamper::Data
+        {
+            self.tampered = None;
+        }
+        if self.bug.is_some() {
+            self.on_message_with_bug(member, &message);
+        }
+        let phase = match &message {
+            QuorumMessage::Snap(zxid) => {
+                let reader = SnapshotDecoder::new(*zxid, true);
+                self.network
+                    .snapshot_readers
+                    .insert((member, conn_id), reader);
+                Some(SyncPhase::Syncing)
+            }
+            QuorumMessage::Diff(_) | QuorumMessage::Trunc(_) => Some(SyncPhase::Syncing),
+            QuorumMessage::NewLeader(..) => Some(SyncPhase::NewLeaderReceived),
+            _ => None,
+        };
+        if let (Some(phase), Some(running)) = (phase, self.running(member, incarnation)) {
+            running.sync_phase = phase;
+        }
+        self.on_peer_event(member, incarnation, PeerEvent::Message(conn_id, message));
+    }
+
+    fn index_of(&self, id: ServerId) -> MemberIndex {
+        let mut hosts = self.hosts.iter();
+        hosts.position(|host| host.id == id).expect("a member")
+    }
+
+    /// Who hears what is said on this connection.
+    pub(super) fn other_end(
+        &self,
+        member: MemberIndex,
+        conn_id: QuorumConnId,
+    ) -> Option<(MemberIndex, u64, QuorumConnId)> {
+        let end = self.network.conns.iter().find_map(|conn| {
+            let [one, other] = conn.ends;
+            match () {
+                () if (one.0, one.2) == (member, conn_id) => Some(other),
+                () if (other.0, other.2) == (member, conn_id) => Some(one),
+                () => None,
+            }
+        });
+        end.filter(|(to, ..)| !self.is_partitioned(member, *to))
+    }
+}

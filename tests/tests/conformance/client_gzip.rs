@@ -1,0 +1,114 @@
+//! A client that compresses: every way to write and to read data goes through it, and recipes do as it does.
+
+use testkit::proxy::RequestFate;
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use zk_client::{Error, ErrorKind, OpCode, Outcome};
+use zk_recipes::{CuratorCache, DistributedAtomicLong, SharedValue};
+
+fn is_bad_gzip(error: &Error, path: &str) -> bool {
+    matches!(error.kind(), ErrorKind::BadGzip(_)) && error.path() == Some(path)
+}
+
+#[tokio::test]
+async fn whatever_is_written_is_compressed_and_whatever_is_read_is_not() {
+    let fixture = RecipeFixture::new("gzip").await;
+    let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
+    let gzip = plain.with_gzip();
+    let text = |letter: &str| letter.repeat(1000);
+    let (a, b) = (format!("{}/a", fixture.path), format!("{}/b", fixture.path));
+    let is_stored = async |path: &str, text: &str| {
+        let stored = plain.get_data(path).await.unwrap().data;
+        assert!(stored.len() < 100, "{}", stored.len());
+        assert_eq!(gzip.get_data(path).await.unwrap().data, text);
+    };
+
+    // What is recognised after a lost answer is what the server has.
+    proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Delivered);
+    let create = gzip.create(&a, text("a")).with_parents().idempotent();
+    with_timeout(create.send()).await.unwrap();
+    is_stored(&a, &text("a")).await;
+    proxy.disconnect_at_request(OpCode::SET_DATA, 1, RequestFate::Delivered);
+    let set = gzip.set_data(&a, text("b")).version(0).idempotent();
+    assert_eq!(with_timeout(set.send()).await.unwrap().version, 1);
+    is_stored(&a, &text("b")).await;
+    gzip.create(&a, text("c")).or_set_data().await.unwrap();
+    is_stored(&a, &text("c")).await;
+    let mut multi = gzip.multi();
+    multi.create(&b, text("d"));
+    multi.set_data(&a, text("e"));
+    multi.commit().await.unwrap();
+    is_stored(&b, &text("d")).await;
+    let mut reads = gzip.multi_read();
+    let handle = reads.get_data(&a);
+    let reads = reads.commit().await.unwrap();
+    assert_eq!(reads.get(handle).unwrap().data, text("e"));
+    let (node, _changed) = gzip.get_data(&b).watch().await.unwrap();
+    assert_eq!(node.data, text("d"));
+
+    // What others have written plainly, and what only looks compressed.
+    plain.set_data(&a, "plain").await.unwrap();
+    assert_eq!(gzip.get_data(&a).await.unwrap().data, "plain");
+    plain.set_data(&a, [0x1f, 0x8b, 8, 0]).await.unwrap();
+    let error = gzip.get_data(&a).await.unwrap_err();
+    assert!(is_bad_gzip(&error, &a), "{error}");
+    assert_eq!(error.outcome(), Outcome::Done);
+    let mut reads = gzip.multi_read();
+    let (bad, good) = (reads.get_data(&a), reads.get_data(&b));
+    let reads = reads.commit().await.unwrap();
+    assert!(is_bad_gzip(&reads.get(bad).unwrap_err(), &a));
+    assert_eq!(reads.get(good).unwrap().data, text("d"));
+}
+
+#[tokio::test]
+async fn recipes_do_as_their_client_does() {
+    let fixture = RecipeFixture::new("gzip-recipes").await;
+    let plain = fixture.client().await;
+    let gzip = plain.with_gzip();
+    let path = |name: &str| format!("{}/{name}", fixture.path);
+    let text = "text".repeat(1000);
+    let value = SharedValue::new(&gzip, path("value"), &text).unwrap();
+    assert_eq!(value.get().await.unwrap().data, text);
+    let number = DistributedAtomicLong::new(&gzip, path("number")).unwrap();
+    assert_eq!(with_timeout(number.add(3)).await.unwrap(), 3);
+    assert_eq!(with_timeout(number.add(4)).await.unwrap(), 7);
+    assert!(plain.get_data(path("value")).await.unwrap().data.len() < 100);
+
+    plain.create(path("bad"), [0x1f, 0x8b, 0]).await.unwrap();
+    let mut errors = plain.background_errors();
+    let cache = CuratorCache::start(&gzip, &fixture.path).unwrap();
+    with_timeout(cache.sync()).await.unwrap();
+    assert_eq!(cache.get(path("value")).unwrap().data(), text.as_bytes());
+    assert_eq!(
+        cache.get(path("number")).unwrap().data(),
+        7_i64.to_be_bytes()
+    );
+    assert!(cache.get(path("bad")).is_none());
+    let told = with_timeout(errors.next()).await.unwrap().to_string();
+    assert!(told.contains("left out") && told.contains("bad"), "{told}");
+    plain.set_data(path("bad"), "good").await.unwrap();
+    with_timeout(cache.sync()).await.unwrap();
+    assert_eq!(cache.get(path("bad")).unwrap().data(), b"good");
+}
+
+/// A few hundred bytes can become gigabytes.
+#[tokio::test]
+async fn what_grows_too_much_is_refused() {
+    let fixture = RecipeFixture::new("gzip-bomb").await;
+    let client = fixture.server.builder(LONG_SESSION);
+    let limited = client.max_reply_bytes(10_000).connect().await.unwrap();
+    let others = fixture.client().await.with_gzip();
+    others.create(&fixture.path, vec![0; 10_001]).await.unwrap();
+    limited.sync(&fixture.path).await.unwrap();
+    let read = limited.with_gzip().get_data(&fixture.path).await;
+    let error = read.unwrap_err();
+    assert!(is_bad_gzip(&error, &fixture.path), "{error}");
+    assert!(error.to_string().contains("max_reply_bytes"), "{error}");
+    others
+        .set_data(&fixture.path, vec![0; 10_000])
+        .await
+        .unwrap();
+    limited.sync(&fixture.path).await.unwrap();
+    let node = limited.with_gzip().get_data(&fixture.path).await.unwrap();
+    assert_eq!(node.data.len(), 10_000);
+}

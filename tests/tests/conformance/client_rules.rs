@@ -1,0 +1,261 @@
+//! What a view of a client adds to each create and each write: an access list that follows from the path, and schemas. And creates that set the
+//! data of the node if there is one.
+
+use testkit::proxy::RequestFate;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use tokio::task::JoinSet;
+use zk_client::{
+    Acl, Allowance, Client, CreateMode, Error, ErrorKind, OpCode, Outcome, Schema, SchemaSet,
+    SchemaViolation,
+};
+use zk_recipes::InterProcessMutex;
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("rules-{test}")).await
+}
+
+/// CURATOR-719: whether the request or its answer is lost, the data are written once.
+#[tokio::test]
+async fn data_are_set_once_whatever_is_lost() {
+    let fixture = fixture("or-set-data").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = format!("{}/a", fixture.path);
+    let set = async |data: &str| {
+        let create = client.create(&path, data).with_parents();
+        with_timeout(create.or_set_data().send()).await
+    };
+    for (version, reach) in [
+        RequestFate::Delivered,
+        RequestFate::Withheld,
+        RequestFate::Delivered,
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        // The first one creates the node, after its parent, and the others write it.
+        let (op, nth) = match version {
+            0 => (OpCode::CREATE2, 3),
+            _ => (OpCode::SET_DATA, 1),
+        };
+        proxy.disconnect_at_request(op, nth, reach);
+        let node = set(&format!("{version}")).await.unwrap();
+        assert_eq!(usize::try_from(node.stat.version), Ok(version), "{reach:?}");
+        assert_eq!(node.stat.mzxid, node.zxid);
+        assert_eq!(node.path.as_str(), path);
+    }
+    client.delete(&path).await.unwrap();
+    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+        proxy.disconnect_at_request(OpCode::CREATE2, 1, reach);
+        assert_eq!(set("new").await.unwrap().stat.version, 0, "{reach:?}");
+        client.delete(&path).await.unwrap();
+    }
+}
+
+/// Somebody else writes while the answer is on its way, or lost. His write is undone only if it came before ours.
+#[tokio::test]
+async fn what_others_write_meanwhile_is_told_apart() {
+    let fixture = fixture("others").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let other = fixture.client().await;
+    other.create(&fixture.path, "").await.unwrap();
+    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+        client.sync(&fixture.path).await.unwrap();
+        let before = synced_stat(&other, &fixture.path).await.unwrap().version;
+        proxy.refuse(true);
+        proxy.disconnect_at_request(OpCode::SET_DATA, 1, reach);
+        let setting = tokio::spawn({
+            let (client, path) = (client.clone(), fixture.path.clone());
+            async move { client.create(&path, "ours").or_set_data().await }
+        });
+        let arrived = before + i32::from(reach == RequestFate::Delivered);
+        eventually("the connection is cut", WAIT_TIMEOUT, async || {
+            let now = synced_stat(&other, &fixture.path).await.unwrap().version;
+            (proxy.open() == 0 && now == arrived).then_some(())
+        })
+        .await;
+        other.set_data(&fixture.path, "theirs").await.unwrap();
+        proxy.refuse(false);
+        let set = with_timeout(setting).await.unwrap();
+        if reach == RequestFate::Withheld {
+            // Ours was not there, and is written behind theirs.
+            assert_eq!(set.unwrap().stat.version, arrived + 2);
+        } else {
+            // Two versions more: one of them may be ours.
+            let error = set.unwrap_err();
+            assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+            let now = other.get_data(&fixture.path).await.unwrap();
+            assert_eq!(now.data, "theirs");
+        }
+    }
+}
+
+/// Whoever looks first and then writes is always too late here.
+#[tokio::test]
+async fn data_are_set_also_where_others_write_all_the_time() {
+    let fixture = fixture("busy").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let other = fixture.client().await;
+    other.create(&fixture.path, "").await.unwrap();
+    let mut others = JoinSet::new();
+    for _ in 0..64 {
+        let (other, path) = (other.clone(), fixture.path.clone());
+        others.spawn(async move {
+            loop {
+                other.set_data(&path, "theirs").await.unwrap();
+            }
+        });
+    }
+    for _ in 0..20 {
+        let before = proxy.requests().len();
+        let create = client.create(&fixture.path, "ours").or_set_data();
+        with_timeout(create.send()).await.unwrap();
+        let sent = proxy.requests().split_off(before);
+        let sets = sent.iter().filter(|op| **op == OpCode::SET_DATA).count();
+        assert!(sets <= 9, "{sets}");
+    }
+    others.shutdown().await;
+}
+
+#[tokio::test]
+async fn access_lists_follow_from_paths() {
+    let fixture = fixture("acl").await;
+    let client = fixture.client().await;
+    client.add_auth("digest", "bob:secret").await.unwrap();
+    let secret = format!("{}/secret", fixture.path);
+    let client = client.with_acl_by_path({
+        let secret = secret.clone();
+        move |path| match path.starts_with(&secret) {
+            true => vec![Acl::creator_all()],
+            false => vec![Acl::open_unsafe()],
+        }
+    });
+    let is_open = async |path: &str| {
+        let acl = client.get_acl(path).await.unwrap().acl;
+        acl == [Acl::open_unsafe()]
+    };
+    let namespace = client.with_namespace(&fixture.path).unwrap();
+    let create = namespace.create("/secret/a/b", "").with_parents();
+    create.await.unwrap();
+    let mut multi = namespace.multi();
+    multi.create("/secret/c", "");
+    multi.create("/open", "");
+    let own = multi.create("/secret/open", "");
+    own.acl(vec![Acl::open_unsafe()]);
+    multi.commit().await.unwrap();
+    for (path, expected) in [
+        ("", true),
+        ("/secret", false),
+        ("/secret/a", false),
+        ("/secret/a/b", false),
+        ("/secret/c", false),
+        ("/open", true),
+        ("/secret/open", true),
+    ] {
+        let path = format!("{}{path}", fixture.path);
+        assert_eq!(is_open(&path).await, expected, "{path}");
+    }
+
+    // Recipes do as their client does, parents included.
+    let mutex = InterProcessMutex::new(&client, format!("{secret}/lock")).unwrap();
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let node = mutex.participants().await.unwrap().remove(0).path;
+    assert!(!is_open(node.as_str()).await && !is_open(mutex.path().as_str()).await);
+    guard.release().await.unwrap();
+}
+
+fn violation(error: &Error) -> &SchemaViolation {
+    let ErrorKind::InvalidRequest(why) = error.kind() else {
+        panic!("{error}");
+    };
+    assert_eq!(error.outcome(), Outcome::NotDone);
+    why.downcast_ref().expect("a schema")
+}
+
+#[tokio::test]
+async fn schemas_refuse_before_anything_is_sent() {
+    let fixture = fixture("schemas").await;
+    let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
+    let schema = |name: &str, path: &str| Schema::new(name, &[&fixture.path, path].concat());
+    let number = |_: &str, data: &[u8]| match data.iter().all(u8::is_ascii_digit) {
+        true => Ok(()),
+        false => Err("it is no number".to_owned()),
+    };
+    let schemas = [
+        schema("limits", "/limits/**")
+            .unwrap()
+            .data(number)
+            .cannot_be_deleted(),
+        schema("workers", "/workers/*")
+            .unwrap()
+            .ephemeral(Allowance::Must)
+            .cannot_be_watched(),
+    ];
+    let client = plain.with_schemas(SchemaSet::new(schemas));
+    let path = |name: &str| format!("{}/{name}", fixture.path);
+    let (limit, worker) = (path("limits/a"), path("workers/a"));
+    client.create(&limit, "7").with_parents().await.unwrap();
+    plain.create(path("workers"), "").await.unwrap();
+    client
+        .create(&worker, "")
+        .mode(CreateMode::Ephemeral)
+        .await
+        .unwrap();
+
+    let sent = proxy.requests().len();
+    let refused = |error: Error, schema: &str, path: &str, what: &str| {
+        assert_eq!(violation(&error).schema, schema, "{error}");
+        assert_eq!(error.path(), Some(path), "{error}");
+        assert!(error.to_string().contains(what), "{error}");
+    };
+    let error = client.create(path("limits/b"), "b").await.unwrap_err();
+    refused(error, "limits", &path("limits/b"), "it is no number");
+    let error = client.set_data(&limit, "b").await.unwrap_err();
+    refused(error, "limits", &limit, "it is no number");
+    let error = client.create(&limit, "b").or_set_data().await.unwrap_err();
+    refused(error, "limits", &limit, "it is no number");
+    let error = client.delete(&limit).await.unwrap_err();
+    refused(error, "limits", &limit, "cannot be deleted");
+    let error = client.create(path("workers/b"), "").await.unwrap_err();
+    refused(error, "workers", &path("workers/b"), "must be ephemeral");
+    for error in [
+        client.get_data(&worker).watch().await.unwrap_err(),
+        client.exists(&worker).watch().await.unwrap_err(),
+        client.get_children(&worker).watch().await.unwrap_err(),
+        client.watch(&worker).await.unwrap_err(),
+    ] {
+        refused(error, "workers", &worker, "cannot be watched");
+    }
+    let namespace = client.with_namespace(&fixture.path).unwrap();
+    let mut multi = namespace.multi();
+    multi.set_data("/limits/a", "8");
+    multi.delete("/limits/a");
+    let failed = multi.commit().await.unwrap_err();
+    assert_eq!(failed.failed_index(), Some(1));
+    refused(
+        failed.error().clone(),
+        "limits",
+        "/limits/a",
+        "cannot be deleted",
+    );
+    let requests = proxy.requests().split_off(sent);
+    assert!(
+        requests.iter().all(|op| *op == OpCode::PING),
+        "{requests:?}"
+    );
+
+    // Nothing below is deleted either.
+    let error = client
+        .delete(&fixture.path)
+        .with_children()
+        .await
+        .unwrap_err();
+    assert_eq!(violation(&error).schema, "limits", "{error}");
+    assert!(is_there(&client, &worker).await && is_there(&client, &limit).await);
+    client.set_data(&limit, "8").await.unwrap();
+    client.delete(&worker).await.unwrap();
+}
+
+async fn is_there(client: &Client, path: &str) -> bool {
+    client.exists(path).await.unwrap().is_some()
+}

@@ -1,0 +1,155 @@
+//! Watches of all kinds that one client has on one path: each is told what it is for, whichever come and go beside it.
+//!
+//! Servers before 3.9 keep one mode for each path and connection (client-protocol, 8.2), so this says most on Apache 3.8.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use tests::recipe_fixture::RecipeFixture;
+use zk_client::{Client, EventKind, OneshotWatch, PersistentWatch, WatchedEvent};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Node,
+    Children,
+    Persistent,
+    Recursive,
+}
+
+const KINDS: [Kind; 4] = [
+    Kind::Node,
+    Kind::Children,
+    Kind::Persistent,
+    Kind::Recursive,
+];
+
+enum Watch {
+    Once(OneshotWatch),
+    Lasting(PersistentWatch),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    /// The child is created or deleted.
+    Child,
+    ChildData,
+    Data,
+}
+
+fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => Some(value),
+        Poll::Pending => None,
+    }
+}
+
+impl Watch {
+    async fn set(client: &Client, path: &str, kind: Kind) -> Self {
+        match kind {
+            Kind::Node => Self::Once(client.exists(path).watch().await.unwrap().1),
+            Kind::Children => Self::Once(client.get_children(path).watch().await.unwrap().1),
+            Kind::Persistent => Self::Lasting(client.watch(path).await.unwrap()),
+            Kind::Recursive => Self::Lasting(client.watch(path).recursive().await.unwrap()),
+        }
+    }
+
+    /// What has come.
+    fn take(&mut self) -> Vec<WatchedEvent> {
+        match self {
+            Self::Once(watch) => at_once(watch).into_iter().collect(),
+            Self::Lasting(watch) => {
+                std::iter::from_fn(|| at_once(watch.next()).flatten()).collect()
+            }
+        }
+    }
+}
+
+/// What a watch of this kind is told of the change; `there`: the child is there after it.
+fn told(kind: Kind, change: Change, there: bool, path: &str) -> Option<(EventKind, String)> {
+    let child = format!("{path}/child");
+    let path = path.to_owned();
+    match (change, kind) {
+        (Change::Child, Kind::Recursive) if there => Some((EventKind::Created, child)),
+        (Change::Child, Kind::Recursive) => Some((EventKind::Deleted, child)),
+        (Change::ChildData, Kind::Recursive) => Some((EventKind::DataChanged, child)),
+        (Change::Child, Kind::Children | Kind::Persistent) => {
+            Some((EventKind::ChildrenChanged, path))
+        }
+        (Change::Data, Kind::Node | Kind::Persistent | Kind::Recursive) => {
+            Some((EventKind::DataChanged, path))
+        }
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn watches_on_one_path_do_not_disturb_each_other() {
+    let seed = testkit::seed();
+    let mut random = fastrand::Rng::with_seed(seed);
+    let fixture = RecipeFixture::new("watch-kinds").await;
+    let (client, writer) = (fixture.client().await, fixture.client().await);
+    let path = &*fixture.path;
+    let child = &format!("{path}/child");
+    writer.create(path, "").await.unwrap();
+    let mut there = false;
+    let mut watches: Vec<(Kind, Watch)> = Vec::new();
+    let mut history = Vec::new();
+    for _ in 0..1_000 {
+        match random.u8(..10) {
+            0..3 if watches.len() < 6 => {
+                let kind = KINDS[random.usize(..4)];
+                history.push(format!("set {kind:?}"));
+                watches.push((kind, Watch::set(&client, path, kind).await));
+                continue;
+            }
+            3..5 if !watches.is_empty() => {
+                let (kind, watch) = watches.swap_remove(random.usize(..watches.len()));
+                history.push(format!("drop {kind:?}"));
+                drop(watch);
+                continue;
+            }
+            _ => {}
+        }
+        let change = match random.u8(..4) {
+            0 => Change::Data,
+            1 if there => Change::ChildData,
+            _ => Change::Child,
+        };
+        history.push(format!("{change:?}"));
+        match change {
+            Change::Data => drop(writer.set_data(path, "").await.unwrap()),
+            Change::ChildData => drop(writer.set_data(child, "").await.unwrap()),
+            Change::Child if there => writer.delete(child).await.unwrap(),
+            Change::Child => drop(writer.create(child, "").await.unwrap()),
+        }
+        there ^= change == Change::Child;
+        // Its answer comes after all events of the change.
+        client.sync(path).await.unwrap();
+        watches.retain_mut(|(kind, watch)| {
+            let mut seen = watch.take();
+            let expected = told(*kind, change, there, path);
+            let last = &history[history.len().saturating_sub(12)..];
+            let has_gap = seen.iter().any(|event| event.kind == EventKind::Gap);
+            assert!(!has_gap || *kind == Kind::Persistent, "{kind:?}: {last:?}");
+            seen.retain(|event| event.kind != EventKind::Gap);
+            let seen: Vec<_> = seen
+                .iter()
+                .map(|event| (event.kind, event.path.as_str()))
+                .collect();
+            match &expected {
+                Some((event, at)) => assert!(
+                    (has_gap || !seen.is_empty())
+                        && seen.iter().all(|seen| *seen == (*event, at.as_str())),
+                    "{kind:?} was told {seen:?} instead of {event:?}: {last:?}"
+                ),
+                None => assert!(seen.is_empty(), "{kind:?} was told {seen:?}: {last:?}"),
+            }
+            matches!(watch, Watch::Lasting(_)) || expected.is_none()
+        });
+    }
+    drop(watches);
+    if there {
+        writer.delete(child).await.unwrap();
+    }
+    fixture.wait_clean(&writer).await;
+}

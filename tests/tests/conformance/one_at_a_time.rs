@@ -1,0 +1,613 @@
+//! What every recipe promises that lets one client hold at a time, first come first served: order and exclusion, whatever is dropped,
+//! cut or lost. One set of tests for all of them. What recipes with several holders promise, too, is in `queueing`, and what is
+//! special about a recipe in its own file.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+use testkit::cancel::drop_after;
+use testkit::proxy::Direction;
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use tests::recipe::{
+    ExclusiveRecipe, Held as _, LatchRecipe, SelectorRecipe, TimedRecipe, fixture, spawn_contender,
+    synced_contender_sessions, wait_clean, wait_contenders,
+};
+use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use zk_client::{OpCode, SessionState};
+use zk_recipes::{
+    ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, LossReason,
+};
+
+/// Runs the tests of this file for these recipes: all of them, or those that need no guard.
+macro_rules! check {
+    (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
+        $(mod $module {
+            use super::*;
+            check!(@all $recipe);
+            check!(@guarded $recipe);
+        })*
+        $(mod $other {
+            use super::*;
+            check!(@all $unguarded);
+        })*
+    };
+    (@all $recipe:ty) => {
+        check!(@each $recipe, "current_thread", [
+            first_come_first_served
+            those_behind_a_cancelled_waiter_move_up
+            curator_604_a_waiter_whose_session_ends_queues_again_at_the_back
+            a_waiter_keeps_its_place_through_lost_connections
+            curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for
+        ]);
+        check!(@each $recipe, "multi_thread", [
+            curator_376_one_instance_hammered_from_many_tasks
+        ]);
+    };
+    (@guarded $recipe:ty) => {
+        check!(@each $recipe, "current_thread", [
+            a_limited_wait_ends_and_leaves_nothing
+            a_free_lock_is_got_with_no_time_to_wait
+            of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_when_they_say_so
+            a_closed_client_ends_holds_and_waits
+            curator_206_a_partition_longer_than_the_session_is_a_loss
+            fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins
+            fs_r7_one_release_wakes_one_of_two_hundred
+        ]);
+        check!(@each $recipe, "multi_thread", [
+            random_schedules_never_let_two_in
+        ]);
+    };
+    (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
+        $(#[tokio::test(flavor = $flavor)]
+        async fn $test() {
+            super::$test::<$recipe>().await;
+        })*
+    };
+}
+
+check! {
+    guarded:
+        mutex: InterProcessMutex,
+        write_lock: InterProcessReadWriteLock,
+        semaphore_mutex: InterProcessSemaphoreMutex,
+        multi_lock: InterProcessMultiLock,
+        latch: LatchRecipe;
+    others:
+        selector: SelectorRecipe;
+}
+
+/// Each grant has a greater token than the one before.
+async fn first_come_first_served<R: ExclusiveRecipe>() {
+    let fixture = fixture::<R>("fifo").await;
+    let watcher = fixture.client().await;
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(fixture.client().await);
+    }
+    let mut held = with_timeout(R::on(&clients[0], &fixture.path).acquire())
+        .await
+        .unwrap();
+    let mut waiting = Vec::new();
+    for client in &clients[1..] {
+        waiting.push(spawn_contender::<R>(client, &fixture.path).await);
+    }
+    // Two contenders on one session are two contenders.
+    waiting.push(spawn_contender::<R>(&clients[0], &fixture.path).await);
+    let queue = synced_contender_sessions::<R>(&watcher, &fixture.path).await;
+    assert_eq!(queue.len(), 5);
+    for (place, waiter) in waiting.into_iter().enumerate() {
+        assert!(!waiter.is_finished());
+        let token = held.fencing_token();
+        assert_eq!(queue[place], held.session_id());
+        watcher.sync(&fixture.path).await.unwrap();
+        let participants = R::on(&watcher, &fixture.path).participants().await.unwrap();
+        let holders: Vec<_> = participants.iter().filter(|one| one.is_holder()).collect();
+        assert_eq!(holders.len(), 1, "{participants:?}");
+        assert_eq!(holders[0].session, held.session_id());
+        held.release().await.unwrap();
+        held = with_timeout(waiter).await.unwrap().unwrap();
+        assert!(held.fencing_token() > token && held.is_held());
+    }
+    held.release().await.unwrap();
+    wait_clean::<R>(&fixture, &watcher).await;
+}
+
+async fn a_limited_wait_ends_and_leaves_nothing<R: ExclusiveRecipe + TimedRecipe>() {
+    let fixture = fixture::<R>("timeout").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let recipe = R::on(&other, &fixture.path);
+    let waited = recipe.acquire_timeout(Duration::from_millis(100));
+    assert!(with_timeout(waited).await.unwrap().is_none());
+    wait_contenders::<R>(&fixture, &client, 1).await;
+    guard.release().await.unwrap();
+    let won = recipe.acquire_timeout(WAIT_TIMEOUT);
+    with_timeout(won)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    wait_clean::<R>(&fixture, &client).await;
+}
+
+/// A limit is for the wait behind others, not for the requests that it takes to find that there are none.
+async fn a_free_lock_is_got_with_no_time_to_wait<R: ExclusiveRecipe + TimedRecipe>() {
+    let fixture = fixture::<R>("no-time").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let recipe = R::on(&client, &fixture.path);
+    for round in 0..100 {
+        let guard = with_timeout(recipe.acquire_timeout(Duration::ZERO))
+            .await
+            .unwrap();
+        let guard = guard.unwrap_or_else(|| panic!("round {round}: nobody else is there"));
+        assert!(
+            with_timeout(R::on(&other, &fixture.path).acquire_timeout(Duration::ZERO))
+                .await
+                .unwrap()
+                .is_none()
+        );
+        if round % 2 == 0 {
+            // The node is on its way out when the next round begins.
+            drop(guard);
+        } else {
+            guard.release().await.unwrap();
+        }
+    }
+    wait_clean::<R>(&fixture, &client).await;
+}
+
+async fn of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_when_they_say_so<
+    R: ExclusiveRecipe + TimedRecipe,
+>() {
+    let fixture = fixture::<R>("try-race").await;
+    let mut recipes = Vec::new();
+    for _ in 0..6 {
+        recipes.push(R::on(&fixture.client().await, &fixture.path));
+    }
+    let watcher = fixture.client().await;
+    for _ in 0..10 {
+        let tries: Vec<_> = recipes
+            .iter()
+            .map(|recipe| {
+                let recipe = recipe.clone();
+                tokio::spawn(async move { recipe.try_acquire().await.unwrap() })
+            })
+            .collect();
+        let mut won = Vec::new();
+        for attempt in tries {
+            won.extend(with_timeout(attempt).await.unwrap());
+        }
+        assert!(won.len() <= 1);
+        assert_eq!(
+            synced_contender_sessions::<R>(&watcher, &fixture.path)
+                .await
+                .len(),
+            won.len()
+        );
+        for guard in won {
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+/// A waiter that gives up is passed over.
+async fn those_behind_a_cancelled_waiter_move_up<R: ExclusiveRecipe>() {
+    let fixture = fixture::<R>("pass-over").await;
+    let client = fixture.client().await;
+    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let second = spawn_contender::<R>(&client, &fixture.path).await;
+    let third = spawn_contender::<R>(&client, &fixture.path).await;
+    second.abort();
+    wait_contenders::<R>(&fixture, &client, 2).await;
+    assert!(!third.is_finished() && guard.is_held());
+    guard.release().await.unwrap();
+    with_timeout(third)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    wait_clean::<R>(&fixture, &client).await;
+}
+
+async fn a_closed_client_ends_holds_and_waits<R: ExclusiveRecipe + TimedRecipe>() {
+    let fixture = fixture::<R>("closed").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let waiting = spawn_contender::<R>(&other, &fixture.path).await;
+    other.close().await.unwrap();
+    let error = with_timeout(waiting).await.unwrap().unwrap_err();
+    assert!(error.is_closed(), "{error:?}");
+    let late = with_timeout(R::on(&other, &fixture.path).acquire())
+        .await
+        .unwrap_err();
+    assert!(late.is_closed(), "{late:?}");
+    wait_contenders::<R>(&fixture, &client, 1).await;
+    client.close().await.unwrap();
+    // The server deletes the node before it confirms the close: either may be the first news.
+    let loss = with_timeout(guard.lost()).await;
+    assert!(
+        matches!(loss, LossReason::ClientClosed | LossReason::NodeDeleted),
+        "{loss}"
+    );
+    assert!(guard.release().await.unwrap_err().is_lost());
+    let after = fixture.client().await;
+    wait_clean::<R>(&fixture, &after).await;
+}
+
+/// Exclusion and order under random schedules: holds, cancellations, drops, immediate and limited attempts.
+async fn random_schedules_never_let_two_in<R: ExclusiveRecipe + TimedRecipe>() {
+    let fixture = fixture::<R>("random").await;
+    let watcher = fixture.client().await;
+    let seed = testkit::seed();
+    let inside = Arc::new(AtomicUsize::new(0));
+    let highest = Arc::new(std::sync::Mutex::new(None));
+    let mut tasks = Vec::new();
+    for number in 0..8u64 {
+        let recipe = R::on(&fixture.client().await, &fixture.path);
+        let (inside, highest) = (Arc::clone(&inside), Arc::clone(&highest));
+        tasks.push(tokio::spawn(async move {
+            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            for _ in 0..25 {
+                let guard = match random.u8(..4) {
+                    0 => recipe.try_acquire().await.unwrap(),
+                    1 => {
+                        let limit = Duration::from_micros(random.u64(..20_000));
+                        recipe.acquire_timeout(limit).await.unwrap()
+                    }
+                    2 => {
+                        let polls = random.usize(1..12);
+                        drop_after(recipe.acquire(), polls)
+                            .await
+                            .transpose()
+                            .unwrap()
+                    }
+                    _ => Some(recipe.acquire().await.unwrap()),
+                };
+                let Some(guard) = guard else { continue };
+                assert_eq!(
+                    inside.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "two hold; seed {seed}"
+                );
+                let token = guard.fencing_token();
+                let before = highest.lock().unwrap().replace(token);
+                assert!(
+                    before < Some(token),
+                    "token {token} after {before:?}; seed {seed}"
+                );
+                for _ in 0..random.u8(..4) {
+                    tokio::task::yield_now().await;
+                }
+                assert!(guard.is_held());
+                inside.fetch_sub(1, Ordering::SeqCst);
+                if random.bool() {
+                    drop(guard);
+                } else {
+                    guard.release().await.unwrap();
+                }
+            }
+        }));
+    }
+    for task in tasks {
+        tokio::time::timeout(WAIT_TIMEOUT * 4, task)
+            .await
+            .expect("no deadlock")
+            .unwrap();
+    }
+    wait_clean::<R>(&fixture, &watcher).await;
+}
+
+/// CURATOR-206, K3, T5: silence longer than the session. The holder learns it from its own clock, before the other holds.
+async fn curator_206_a_partition_longer_than_the_session_is_a_loss<
+    R: ExclusiveRecipe + TimedRecipe,
+>() {
+    let fixture = fixture::<R>("partition").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
+    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let token = guard.fencing_token();
+    let (lost, next) = with_timeout(async {
+        proxy.stall(Direction::ToServer, true);
+        proxy.stall(Direction::ToClient, true);
+        let recipe = R::on(&other, &fixture.path);
+        let next = async {
+            let next = recipe.acquire().await.unwrap();
+            // Whoever asks the guard now must not hear that it is held.
+            (next, guard.is_held())
+        };
+        tokio::join!(guard.lost(), next)
+    })
+    .await;
+    let (next, held_meanwhile) = next;
+    assert_eq!(lost, LossReason::SessionEnded);
+    assert!(!held_meanwhile, "two at once");
+    assert!(next.fencing_token() > token);
+    let error = guard.release().await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::Lost(LossReason::SessionEnded)),
+        "{error:?}"
+    );
+    next.release().await.unwrap();
+    proxy.disconnect_all();
+    proxy.heal();
+    wait_clean::<R>(&fixture, &other).await;
+}
+
+/// The holder's network falls silent, both ways or one. Its work ends before that of the next holder begins: the time in which
+/// two are at work is zero.
+async fn fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins<
+    R: ExclusiveRecipe + TimedRecipe,
+>() {
+    let fixture = fixture::<R>("two-at-work").await;
+    let other = fixture.client().await;
+    for silent in [
+        &[Direction::ToServer, Direction::ToClient][..],
+        &[Direction::ToClient],
+    ] {
+        let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
+        let guard = with_timeout(R::on(&client, &fixture.path).acquire())
+            .await
+            .unwrap();
+        let mut last_step = Instant::now();
+        let work = guard.run(async {
+            for direction in silent {
+                proxy.stall(*direction, true);
+            }
+            loop {
+                last_step = Instant::now();
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let recipe = R::on(&other, &fixture.path);
+        let next = async { (recipe.acquire().await.unwrap(), Instant::now()) };
+        let (stopped, (next, began)) = with_timeout(async { tokio::join!(work, next) }).await;
+        assert!(
+            last_step < began,
+            "two at work for {:?}",
+            last_step.duration_since(began)
+        );
+        let stopped = stopped.unwrap_err();
+        // Certainty comes later, unless the machine was busy with other things.
+        let is_unsafe = matches!(stopped.kind(), ErrorKind::MayHaveExpired);
+        assert!(is_unsafe || stopped.is_lost(), "{stopped}");
+        assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
+        next.release().await.unwrap();
+    }
+}
+
+/// CURATOR-604, CURATOR-498, C3, R4: a waiter whose session ends queues again at the back, and holds only a node of its new
+/// session.
+async fn curator_604_a_waiter_whose_session_ends_queues_again_at_the_back<R: ExclusiveRecipe>() {
+    let fixture = fixture::<R>("expired-waiter").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let holder = fixture.client().await;
+    let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let first = tokio::spawn({
+        let recipe = R::on(&client, &fixture.path);
+        async move { recipe.acquire().await }
+    });
+    wait_contenders::<R>(&fixture, &holder, 2).await;
+    let second = tokio::spawn({
+        let recipe = R::on(&other, &fixture.path);
+        async move { recipe.acquire().await }
+    });
+    wait_contenders::<R>(&fixture, &holder, 3).await;
+    let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    fixture.kill_session(&client).await;
+    let again = eventually("queued again", WAIT_TIMEOUT, async || {
+        let now = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+        (now.len() == 3 && now[1] == queue[2]).then(|| now[2])
+    })
+    .await;
+    assert!(!queue.contains(&again));
+    guard.release().await.unwrap();
+    let second = with_timeout(second).await.unwrap().unwrap();
+    assert!(!first.is_finished());
+    second.release().await.unwrap();
+    let first = with_timeout(first).await.unwrap().unwrap();
+    assert_eq!((first.session_id(), client.session_id()), (again, again));
+    first.assert_node_exists(&client).await;
+    first.release().await.unwrap();
+    wait_clean::<R>(&fixture, &holder).await;
+}
+
+async fn a_waiter_keeps_its_place_through_lost_connections<R: ExclusiveRecipe>() {
+    let fixture = fixture::<R>("place-kept").await;
+    let holder = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
+        .await
+        .unwrap();
+    let waiting = spawn_contender::<R>(&client, &fixture.path).await;
+    let behind = spawn_contender::<R>(&holder, &fixture.path).await;
+    let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    for _ in 0..5 {
+        let accepted = proxy.accepted();
+        proxy.disconnect_all();
+        eventually("a new connection", WAIT_TIMEOUT, async || {
+            (proxy.accepted() > accepted).then_some(())
+        })
+        .await;
+        wait_state(&client, SessionState::is_connected).await;
+    }
+    assert_eq!(
+        synced_contender_sessions::<R>(&holder, &fixture.path).await,
+        queue
+    );
+    // The hand-over happens while nobody listens.
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    guard.release().await.unwrap();
+    proxy.refuse(false);
+    let guard = with_timeout(waiting).await.unwrap().unwrap();
+    assert!(!behind.is_finished());
+    guard.release().await.unwrap();
+    with_timeout(behind)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+}
+
+/// R7: one release wakes one waiter, however many there are.
+pub(super) async fn fs_r7_one_release_wakes_one_of_two_hundred<R: TimedRecipe>() {
+    for limited in [false, true] {
+        one_release_wakes_one::<R>(limited).await;
+    }
+}
+
+/// With a limit for the wait, or without.
+async fn one_release_wakes_one<R: TimedRecipe>(limited: bool) {
+    const CROWD: usize = 200;
+    let fixture = fixture::<R>("herd").await;
+    let watcher = fixture.client().await;
+    let recipe = R::on(&watcher, &fixture.path);
+    // All that there is to hold.
+    let mut held = VecDeque::new();
+    while let Some(guard) = with_timeout(recipe.try_acquire()).await.unwrap() {
+        held.push_back(guard);
+    }
+    let (crowd, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (granted, mut grants) = mpsc::unbounded_channel();
+    let mut waiting = JoinSet::new();
+    for _ in 0..CROWD {
+        let (recipe, granted) = (R::on(&crowd, &fixture.path), granted.clone());
+        waiting.spawn(async move {
+            let guard = if limited {
+                recipe
+                    .acquire_timeout(LONG_SESSION * 10)
+                    .await
+                    .unwrap()
+                    .unwrap()
+            } else {
+                recipe.acquire().await.unwrap()
+            };
+            granted.send(guard).unwrap();
+        });
+    }
+    wait_contenders::<R>(&fixture, &watcher, held.len() + CROWD).await;
+    let requests = || {
+        let requests = proxy.requests();
+        let counts = |op: &&OpCode| ![OpCode::PING, OpCode::SYNC].contains(op);
+        requests.iter().filter(counts).count()
+    };
+    // Everybody has looked whom to wait for when all is answered and nobody asks any more.
+    wait_stable("requests", async || {
+        crowd.sync(&fixture.path).await.unwrap();
+        requests()
+    })
+    .await;
+    for _ in 0..10 {
+        let before = requests();
+        held.pop_front().unwrap().release().await.unwrap();
+        held.push_back(with_timeout(grants.recv()).await.unwrap());
+        // Whoever else was woken has asked something before this is answered a few times.
+        for _ in 0..5 {
+            crowd.sync(&fixture.path).await.unwrap();
+        }
+        let made = requests() - before;
+        assert!(made < 30, "{made} requests of {CROWD} who wait");
+        assert!(grants.try_recv().is_err());
+    }
+    waiting.shutdown().await;
+    drop((held, grants));
+    wait_clean::<R>(&fixture, &watcher).await;
+}
+
+/// CURATOR-527, CURATOR-641, R7: whoever is in front when the queue is listed has gone when the answer comes.
+async fn curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for<
+    R: ExclusiveRecipe,
+>() {
+    let fixture = fixture::<R>("gone").await;
+    let holder = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let recipe = R::on(&client, &fixture.path);
+    let lists = || {
+        let requests = proxy.requests();
+        let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
+        lists.count()
+    };
+    let mut looked_again = 0;
+    for _ in 0..10 {
+        let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
+            .await
+            .unwrap();
+        let before = lists();
+        proxy.delay(Direction::ToClient, Duration::from_millis(20));
+        let waiting = tokio::spawn({
+            let recipe = recipe.clone();
+            async move { recipe.acquire().await }
+        });
+        eventually("the queue is listed", WAIT_TIMEOUT, async || {
+            (lists() > before).then_some(())
+        })
+        .await;
+        guard.release().await.unwrap();
+        let guard = with_timeout(waiting).await.unwrap().unwrap();
+        looked_again += usize::from(lists() > before + 1);
+        proxy.heal();
+        guard.release().await.unwrap();
+    }
+    // Not always: the holder's member may be faster than the one that was asked for the list.
+    assert!(looked_again > 0, "nobody went in between");
+    wait_clean::<R>(&fixture, &holder).await;
+}
+
+/// CURATOR-376: what tasks acquire from one instance, others of them release meanwhile.
+async fn curator_376_one_instance_hammered_from_many_tasks<R: ExclusiveRecipe>() {
+    let fixture = fixture::<R>("hammer").await;
+    let client = fixture.client().await;
+    let recipe = R::on(&client, &fixture.path);
+    let inside = Arc::new(AtomicUsize::new(0));
+    let mut tasks = JoinSet::new();
+    for task in 0..8 {
+        let (recipe, inside) = (recipe.clone(), Arc::clone(&inside));
+        tasks.spawn(async move {
+            for round in 0..20 {
+                let guard = recipe.acquire().await.unwrap();
+                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                tokio::task::yield_now().await;
+                inside.fetch_sub(1, Ordering::SeqCst);
+                if (task + round) % 2 == 0 {
+                    drop(guard);
+                } else {
+                    guard.release().await.unwrap();
+                }
+            }
+        });
+    }
+    while let Some(task) = tokio::time::timeout(WAIT_TIMEOUT * 2, tasks.join_next())
+        .await
+        .expect("no deadlock")
+    {
+        task.unwrap();
+    }
+    wait_clean::<R>(&fixture, &client).await;
+}

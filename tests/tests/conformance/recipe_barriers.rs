@@ -1,0 +1,335 @@
+//! `DistributedBarrier` and `DistributedDoubleBarrier`: nobody goes on early, and nobody is held up for ever.
+
+use std::time::Duration;
+
+use testkit::cancel::{drop_at, drop_points};
+use testkit::proxy::Direction;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tokio::task::JoinSet;
+use zk_client::{Client, CreateMode, OpCode};
+use zk_recipes::{
+    DistributedBarrier, DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind, Participant,
+};
+
+const BRIEFLY: Duration = Duration::from_millis(50);
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("barrier-{test}")).await
+}
+
+fn double(fixture: &RecipeFixture, client: &Client, members: u32) -> DistributedDoubleBarrier {
+    DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
+}
+
+/// Lets so many enter.
+async fn enter(barrier: &DistributedDoubleBarrier, members: usize) -> Vec<DoubleBarrierGuard> {
+    let mut entering = JoinSet::new();
+    for _ in 0..members {
+        let barrier = barrier.clone();
+        entering.spawn(async move { barrier.enter().await.unwrap() });
+    }
+    with_timeout(entering.join_all()).await
+}
+
+async fn leave(inside: Vec<DoubleBarrierGuard>) {
+    let mut leaving = JoinSet::new();
+    for member in inside {
+        leaving.spawn(async move { member.leave().await.unwrap() });
+    }
+    with_timeout(leaving.join_all()).await;
+}
+
+#[tokio::test]
+async fn a_barrier_holds_up_until_it_is_removed() {
+    let fixture = fixture("single").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
+    with_timeout(barrier.wait()).await.unwrap();
+    barrier.remove().await.unwrap();
+    barrier.set().await.unwrap();
+    barrier.set().await.unwrap();
+    for limit in [Duration::ZERO, BRIEFLY] {
+        assert!(!with_timeout(barrier.wait_timeout(limit)).await.unwrap());
+    }
+    let waiting = tokio::spawn({
+        let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
+        async move { barrier.wait().await }
+    });
+    eventually("a watch", WAIT_TIMEOUT, async || {
+        (fixture.watches().await == 1).then_some(())
+    })
+    .await;
+    fixture.kill_session(&other).await;
+    assert!(!waiting.is_finished());
+    barrier.remove().await.unwrap();
+    with_timeout(waiting).await.unwrap().unwrap();
+    assert!(barrier.wait_timeout(Duration::ZERO).await.unwrap());
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn members_enter_and_leave_together_again_and_again() {
+    let fixture = fixture("together").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 5);
+    for _ in 0..10 {
+        let mut inside = enter(&barrier, 4 + 1).await;
+        let last = inside.pop().unwrap();
+        let leaving = tokio::spawn(leave(inside));
+        eventually("some have left", WAIT_TIMEOUT, async || {
+            (fixture.children(&client).await.len() < 6).then_some(())
+        })
+        .await;
+        assert!(!leaving.is_finished());
+        with_timeout(last.leave()).await.unwrap();
+        with_timeout(leaving).await.unwrap();
+    }
+    fixture.wait_clean(&client).await;
+}
+
+/// Neither a reconnect nor a new session of those who wait makes up for somebody who is missing.
+#[tokio::test]
+async fn nobody_enters_before_all_are_there() {
+    let fixture = fixture("early").await;
+    let observer = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let barrier = double(&fixture, &client, 3);
+    let waiting = tokio::spawn({
+        let barrier = barrier.clone();
+        async move { enter(&barrier, 2).await }
+    });
+    fixture.wait_children(&observer, 2).await;
+    proxy.disconnect_all();
+    wait_state(&client, |state| state.is_connected()).await;
+    let late = double(&fixture, &observer, 3);
+    fixture.kill_session(&client).await;
+    fixture.wait_children(&observer, 2).await;
+    assert!(!waiting.is_finished());
+    let mut inside = enter(&late, 1).await;
+    inside.extend(with_timeout(waiting).await.unwrap());
+    leave(inside).await;
+    fixture.wait_clean(&observer).await;
+}
+
+/// The announcement, not the count, lets in: when the last one looks, the others are gone.
+#[tokio::test]
+async fn fs_r21_a_member_that_looks_late_enters() {
+    let fixture = fixture("late").await;
+    let (client, (slow, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (barrier, late) = (double(&fixture, &client, 2), double(&fixture, &slow, 2));
+    let entering = tokio::spawn(async move { late.enter().await });
+    eventually("it looks who is there", WAIT_TIMEOUT, async || {
+        let requests = proxy.requests();
+        requests.contains(&OpCode::GET_CHILDREN2).then_some(())
+    })
+    .await;
+    proxy.stall(Direction::ToClient, true);
+    let first = enter(&barrier, 1).await;
+    // It does not wait for the others, and somebody deletes `ready`, as members of kazoo do.
+    drop(first);
+    fixture.wait_children(&client, 2).await;
+    client
+        .delete(format!("{}/ready", fixture.path))
+        .await
+        .unwrap();
+    proxy.stall(Direction::ToClient, false);
+    let inside = with_timeout(entering).await.unwrap().unwrap();
+    with_timeout(inside.leave()).await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn fs_r13_a_member_that_dies_inside_keeps_nobody() {
+    let fixture = fixture("dies").await;
+    let (client, mortal) = (fixture.client().await, fixture.client().await);
+    let dies = tokio::spawn({
+        let barrier = double(&fixture, &mortal, 3);
+        async move { barrier.enter().await.unwrap() }
+    });
+    let inside = enter(&double(&fixture, &client, 3), 2).await;
+    let dead = with_timeout(dies).await.unwrap();
+    let leaving = tokio::spawn(leave(inside));
+    fixture.kill_session(&mortal).await;
+    with_timeout(leaving).await.unwrap();
+    assert!(with_timeout(dead.leave()).await.unwrap_err().is_lost());
+    fixture.wait_clean(&client).await;
+}
+
+/// All members died inside, and `ready` is there still.
+#[tokio::test]
+async fn what_dead_members_left_behind_lets_nobody_in() {
+    let fixture = fixture("stale").await;
+    let client = fixture.client().await;
+    let ready = client.create(format!("{}/ready", fixture.path), "");
+    ready.with_container_parents().await.unwrap();
+    let barrier = double(&fixture, &client, 2);
+    assert!(
+        with_timeout(barrier.enter_timeout(BRIEFLY))
+            .await
+            .unwrap()
+            .is_none()
+    );
+    fixture.wait_clean(&client).await;
+    // While somebody is inside, whoever comes late enters.
+    let inside = enter(&barrier, 2).await;
+    let late = with_timeout(barrier.enter_timeout(BRIEFLY)).await.unwrap();
+    drop(inside);
+    with_timeout(late.expect("it is open").leave())
+        .await
+        .unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+/// Whoever comes while somebody is inside enters, also when those have left for whom the barrier was opened.
+#[tokio::test]
+async fn a_late_member_keeps_the_barrier_open() {
+    let fixture = fixture("open").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 3);
+    let mut inside = enter(&barrier, 3).await;
+    let last = inside.pop().unwrap();
+    let leaving = tokio::spawn(leave(inside));
+    eventually("one has left", WAIT_TIMEOUT, async || {
+        (fixture.children(&client).await.len() < 4).then_some(())
+    })
+    .await;
+    let late = with_timeout(barrier.enter()).await.unwrap();
+    drop(last);
+    with_timeout(leaving).await.unwrap();
+    let later = with_timeout(barrier.enter()).await.unwrap();
+    leave(vec![late, later]).await;
+    let alone = with_timeout(barrier.enter_timeout(BRIEFLY)).await.unwrap();
+    assert!(alone.is_none());
+    fixture.wait_clean(&client).await;
+}
+
+/// CURATOR-318: members agree on the result. Here one gives up, and before its request is at the server the other one has counted it.
+#[tokio::test]
+async fn curator_318_a_member_that_others_count_on_does_not_give_up() {
+    let fixture = fixture("agree").await;
+    let (client, (hasty, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (barrier, hasty) = (double(&fixture, &client, 2), double(&fixture, &hasty, 2));
+    loop {
+        let requests = |wanted| {
+            let requests = proxy.requests().into_iter();
+            requests.filter(|op| *op == wanted).count()
+        };
+        let before = [OpCode::GET_CHILDREN2, OpCode::REMOVE_WATCHES].map(requests);
+        let entering = tokio::spawn({
+            let hasty = hasty.clone();
+            async move { hasty.enter_timeout(BRIEFLY * 4).await.unwrap() }
+        });
+        eventually("it looks who is there", WAIT_TIMEOUT, async || {
+            (requests(OpCode::GET_CHILDREN2) > before[0]).then_some(())
+        })
+        .await;
+        proxy.stall(Direction::ToServer, true);
+        // It does not watch any more, and then deletes its node.
+        if requests(OpCode::REMOVE_WATCHES) > before[1] {
+            proxy.stall(Direction::ToServer, false);
+            assert!(
+                with_timeout(entering).await.unwrap().is_none(),
+                "it was faster"
+            );
+            continue;
+        }
+        eventually("it gives up", WAIT_TIMEOUT, async || {
+            (requests(OpCode::REMOVE_WATCHES) > before[1]).then_some(())
+        })
+        .await;
+        let first = with_timeout(barrier.enter()).await.unwrap();
+        proxy.stall(Direction::ToServer, false);
+        let second = with_timeout(entering)
+            .await
+            .unwrap()
+            .expect("it was counted");
+        leave(vec![first, second]).await;
+        break;
+    }
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn a_member_leaves_in_time_while_others_stay() {
+    let fixture = fixture("leave").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 3);
+    let mut inside = enter(&barrier, 3).await;
+    for _ in 0..2 {
+        let first = inside.remove(0);
+        assert!(!with_timeout(first.leave_timeout(BRIEFLY)).await.unwrap());
+    }
+    // Two have left: the last one does not wait.
+    let last = inside.pop().unwrap();
+    assert!(
+        with_timeout(last.leave_timeout(Duration::ZERO))
+            .await
+            .unwrap()
+    );
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn participants_say_who_is_inside() {
+    let fixture = fixture("participants").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 2);
+    let refused = DistributedDoubleBarrier::new(&client, &fixture.path, 0).unwrap_err();
+    assert!(matches!(refused.kind(), ErrorKind::InvalidArgument(_)));
+    let holds = async || {
+        let participants = barrier.participants().await.unwrap();
+        let data = client.default_data();
+        assert!(participants.iter().all(|member| member.data == data));
+        participants
+            .iter()
+            .map(Participant::is_holder)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(holds().await, [true; 0]);
+    let first = tokio::spawn({
+        let barrier = barrier.clone();
+        async move { enter(&barrier, 1).await }
+    });
+    fixture.wait_children(&client, 1).await;
+    assert_eq!(holds().await, [false]);
+    let mut inside = enter(&barrier, 1).await;
+    inside.extend(with_timeout(first).await.unwrap());
+    assert_eq!(holds().await, [true, true]);
+    leave(inside).await;
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn curator_80_an_enter_that_is_dropped_anywhere_leaves_nothing() {
+    let fixture = fixture("dropped").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 2);
+    for way in drop_points(10) {
+        // One that is not woken so often waits for the other member, and is dropped there.
+        let entered = tokio::time::timeout(BRIEFLY, drop_at(barrier.enter(), way)).await;
+        assert!(!matches!(entered, Ok(Some(_))));
+        fixture.wait_clean(&client).await;
+    }
+    // Somebody waits: the node of who gave up does not count.
+    let waits = "870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11";
+    let node = client.create(format!("{}/{waits}", fixture.path), "");
+    node.mode(CreateMode::Ephemeral)
+        .with_container_parents()
+        .await
+        .unwrap();
+    for way in drop_points(12) {
+        // It may have entered before it was dropped: both were there.
+        drop(tokio::time::timeout(BRIEFLY, drop_at(barrier.enter(), way)).await);
+        eventually("it is gone", WAIT_TIMEOUT, async || {
+            let names = fixture.children(&client).await;
+            names
+                .iter()
+                .all(|name| name == waits || name == "ready")
+                .then_some(())
+        })
+        .await;
+        let ready = client.delete(format!("{}/ready", fixture.path));
+        ready.quietly().await.unwrap();
+    }
+}

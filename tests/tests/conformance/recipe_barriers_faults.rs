@@ -1,0 +1,279 @@
+//! What goes wrong around barriers: lost connections and replies, members that come too late or too many, and time that runs out.
+
+use std::time::Duration;
+
+use testkit::proxy::{Direction, Proxy, RequestFate};
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use zk_client::{Client, OpCode};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("gate-{test}")).await
+}
+
+fn double(fixture: &RecipeFixture, client: &Client, members: u32) -> DistributedDoubleBarrier {
+    DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
+}
+
+/// How many requests there were, without pings.
+fn requests(proxy: &Proxy) -> usize {
+    let requests = proxy.requests();
+    requests.iter().filter(|op| **op != OpCode::PING).count()
+}
+
+/// R3: the barrier is set, or removed, once the answer says so.
+#[tokio::test]
+async fn fs_r3_a_barrier_is_set_and_removed_through_lost_replies() {
+    let fixture = fixture("replies").await;
+    let watcher = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
+    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+        let cuts = proxy.accepted();
+        proxy.disconnect_at_request(OpCode::CREATE2, 1, reach);
+        with_timeout(barrier.set()).await.unwrap();
+        assert!(synced_stat(&watcher, &fixture.path).await.is_some());
+        proxy.disconnect_at_request(OpCode::DELETE, 1, reach);
+        with_timeout(barrier.remove()).await.unwrap();
+        assert!(synced_stat(&watcher, &fixture.path).await.is_none());
+        assert_eq!(proxy.accepted(), cuts + 2, "{reach:?}: both were cut");
+    }
+}
+
+/// R16, R17: also if the session ends meanwhile.
+#[tokio::test]
+async fn fs_r16_a_barrier_that_is_removed_behind_a_lost_connection_lets_go() {
+    let fixture = fixture("removed").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
+    for session_ends in [false, true] {
+        with_timeout(barrier.set()).await.unwrap();
+        client.sync(&fixture.path).await.unwrap();
+        let waiting = tokio::spawn({
+            let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
+            async move { barrier.wait().await }
+        });
+        eventually("a watch", WAIT_TIMEOUT, async || {
+            (fixture.watches().await == 1).then_some(())
+        })
+        .await;
+        proxy.refuse(true);
+        proxy.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
+        if session_ends {
+            fixture.kill_session(&client).await;
+        }
+        with_timeout(barrier.remove()).await.unwrap();
+        assert!(!waiting.is_finished());
+        proxy.refuse(false);
+        with_timeout(waiting).await.unwrap().unwrap();
+    }
+    fixture.wait_clean(&other).await;
+}
+
+/// R3, R5: each request of a member loses its connection once, before or after the server has done it.
+#[tokio::test]
+async fn fs_r3_members_enter_and_leave_through_lost_replies() {
+    let fixture = fixture("members").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    for op in [
+        OpCode::CREATE2,
+        OpCode::GET_CHILDREN2,
+        OpCode::MULTI,
+        OpCode::DELETE,
+    ] {
+        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+            proxy.disconnect_at_request(op, 1, reach);
+            // The later one lets both in.
+            let waiting = tokio::spawn({
+                let barrier = theirs.clone();
+                async move { barrier.enter().await }
+            });
+            fixture.wait_children(&other, 1).await;
+            let ours = with_timeout(ours.enter()).await.unwrap();
+            let theirs = with_timeout(waiting).await.unwrap().unwrap();
+            let (ours, theirs) =
+                tokio::join!(with_timeout(ours.leave()), with_timeout(theirs.leave()));
+            ours.and(theirs).unwrap();
+            fixture.wait_clean(&other).await;
+            proxy.heal();
+        }
+    }
+}
+
+/// R16: let in while the connection was lost.
+#[tokio::test]
+async fn fs_r16_a_member_that_is_let_in_behind_a_lost_connection_enters() {
+    let fixture = fixture("let-in").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let waiting = tokio::spawn({
+        let barrier = double(&fixture, &client, 2);
+        async move { barrier.enter().await }
+    });
+    fixture.wait_children(&other, 1).await;
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    let second = with_timeout(double(&fixture, &other, 2).enter())
+        .await
+        .unwrap();
+    assert!(!waiting.is_finished());
+    // It has left at once, and so has `ready` if somebody takes that for his duty.
+    drop(second);
+    proxy.refuse(false);
+    with_timeout(with_timeout(waiting).await.unwrap().unwrap().leave())
+        .await
+        .unwrap();
+    fixture.wait_clean(&other).await;
+}
+
+/// Nobody goes on because something happened: only because all are there.
+#[tokio::test]
+async fn github_1290_a_reconnect_lets_nobody_in() {
+    let fixture = fixture("reconnect").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let waiting = tokio::spawn({
+        let barrier = double(&fixture, &client, 2);
+        async move { barrier.enter().await }
+    });
+    fixture.wait_children(&other, 1).await;
+    for _ in 0..10 {
+        let accepted = proxy.accepted();
+        proxy.disconnect_all();
+        eventually("a new connection", WAIT_TIMEOUT, async || {
+            (proxy.accepted() > accepted).then_some(())
+        })
+        .await;
+        wait_state(&client, |state| state.is_connected()).await;
+        client.sync(&fixture.path).await.unwrap();
+        assert!(!waiting.is_finished());
+    }
+    let second = with_timeout(double(&fixture, &other, 2).enter())
+        .await
+        .unwrap();
+    let first = with_timeout(waiting).await.unwrap().unwrap();
+    let (first, second) = tokio::join!(with_timeout(first.leave()), with_timeout(second.leave()));
+    first.and(second).unwrap();
+    fixture.wait_clean(&other).await;
+}
+
+/// CURATOR-233, CURATOR-536: a member waits for an event, and does not ask again and again.
+#[tokio::test]
+async fn curator_233_a_member_that_waits_for_others_asks_nothing() {
+    let fixture = fixture("idle").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    let (first, second) = tokio::join!(with_timeout(ours.enter()), with_timeout(theirs.enter()));
+    let leaving = tokio::spawn(first.unwrap().leave());
+    wait_stable("requests", async || requests(&proxy)).await;
+    assert!(!leaving.is_finished());
+    with_timeout(second.unwrap().leave()).await.unwrap();
+    with_timeout(leaving).await.unwrap().unwrap();
+    fixture.wait_clean(&other).await;
+}
+
+/// CURATOR-318: when the time of one runs out just as the other comes, both are in or neither is.
+#[tokio::test]
+async fn curator_318_members_agree_on_whether_they_are_in() {
+    let fixture = fixture("agree").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let seed = testkit::seed();
+    let mut random = fastrand::Rng::with_seed(seed);
+    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    let (mut both, mut neither) = (0, 0);
+    for _ in 0..200 {
+        let mut limit = || Duration::from_micros(random.u64(..6_000));
+        let (first, late, second) = (limit(), limit(), limit());
+        let entering = async {
+            tokio::time::sleep(late).await;
+            theirs.enter_timeout(second).await
+        };
+        // Whoever is in works until both know.
+        let (one, two) = tokio::join!(
+            with_timeout(ours.enter_timeout(first)),
+            with_timeout(entering)
+        );
+        match (one.unwrap(), two.unwrap()) {
+            (Some(one), Some(two)) => {
+                both += 1;
+                let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));
+                one.and(two).unwrap();
+            }
+            (None, None) => neither += 1,
+            (one, two) => panic!("one is in: {one:?}, {two:?}"),
+        }
+        fixture.wait_clean(&client).await;
+    }
+    println!("{both} times both, {neither} times neither");
+}
+
+/// Netflix 99: more members than expected are let in, and leave together.
+#[tokio::test]
+async fn netflix_99_members_beyond_the_number_enter() {
+    let fixture = fixture("beyond").await;
+    let client = fixture.client().await;
+    let barrier = double(&fixture, &client, 2);
+    for _ in 0..10 {
+        let (one, two, three) = tokio::join!(
+            with_timeout(barrier.enter()),
+            with_timeout(barrier.enter()),
+            with_timeout(barrier.enter())
+        );
+        let (one, two, three) = tokio::join!(
+            with_timeout(one.unwrap().leave()),
+            with_timeout(two.unwrap().leave()),
+            with_timeout(three.unwrap().leave())
+        );
+        one.and(two).and(three).unwrap();
+        fixture.wait_clean(&client).await;
+    }
+}
+
+/// A watch that nobody waits for any more is not left with the server.
+#[tokio::test]
+async fn a_wait_that_ends_in_vain_leaves_no_watch() {
+    let fixture = fixture("in-vain").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
+    with_timeout(barrier.set()).await.unwrap();
+    for _ in 0..5 {
+        let briefly = Duration::from_millis(10);
+        assert!(!with_timeout(barrier.wait_timeout(briefly)).await.unwrap());
+        proxy.delay(Direction::ToClient, briefly);
+        drop(tokio::time::timeout(briefly, barrier.wait()).await);
+        proxy.heal();
+    }
+    eventually("no watches", WAIT_TIMEOUT, async || {
+        (fixture.watches().await == 0).then_some(())
+    })
+    .await;
+    with_timeout(barrier.remove()).await.unwrap();
+}
+
+/// Children that others made are no members: they let nobody in early, and nobody waits for them to leave.
+#[tokio::test]
+async fn curator_43_a_stray_child_is_no_member() {
+    let fixture = fixture("stray").await;
+    let client = fixture.client().await;
+    let stray = format!("{}/README", fixture.path);
+    client.create(&stray, "").with_parents().await.unwrap();
+    let barrier = double(&fixture, &client, 2);
+    for _ in 0..2 {
+        let early = with_timeout(barrier.enter_timeout(Duration::ZERO))
+            .await
+            .unwrap();
+        assert!(early.is_none(), "one of two is in");
+        let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));
+        let (one, two) = (one.unwrap(), two.unwrap());
+        let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));
+        one.and(two).unwrap();
+        assert_eq!(fixture.children(&client).await, ["README"]);
+    }
+}

@@ -1,0 +1,286 @@
+//! `Group` and `GroupMember`: who joins and leaves, told once and completely, whatever happens to the one who follows.
+
+use std::collections::BTreeMap;
+
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use zk_client::{Client, CreateMode, OpCode};
+use zk_recipes::{ErrorKind, Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("group-{test}")).await
+}
+
+async fn join(fixture: &RecipeFixture, client: &Client, id: &str) -> GroupMember {
+    let member = GroupMember::join(client, &fixture.path, id, "data").unwrap();
+    with_timeout(member.wait_created()).await.unwrap();
+    member
+}
+
+fn ids(members: &[Member]) -> Vec<&str> {
+    members.iter().map(|member| member.id.as_str()).collect()
+}
+
+async fn next(changes: &mut GroupChanges) -> GroupChange {
+    with_timeout(changes.next()).await.unwrap().unwrap()
+}
+
+/// Applies changes to what is known until that is as wanted: what is told must add up.
+async fn until(changes: &mut GroupChanges, known: &mut BTreeMap<String, Member>, wanted: &[&str]) {
+    while !known.keys().eq(wanted) {
+        let change = next(changes).await;
+        for member in &change.left {
+            assert!(known.remove(&member.id).is_some(), "{change:?}");
+        }
+        for member in &change.joined {
+            let before = known.insert(member.id.clone(), member.clone());
+            assert_eq!(before, None, "{change:?}");
+        }
+        for member in &change.changed {
+            let before = known.insert(member.id.clone(), member.clone());
+            assert!(before.is_some(), "{change:?}");
+        }
+        assert!(known.values().eq(&change.members), "{change:?}");
+    }
+}
+
+#[tokio::test]
+async fn members_join_change_and_leave() {
+    let fixture = fixture("life").await;
+    let (client, observer) = (fixture.client().await, fixture.client().await);
+    let group = Group::new(&observer, &fixture.path).unwrap();
+    let mut changes = group.changes();
+    assert_eq!(next(&mut changes).await, GroupChange::default());
+    let ada = join(&fixture, &client, "ada").await;
+    let change = next(&mut changes).await;
+    assert_eq!(ids(&change.joined), ["ada"]);
+    assert_eq!(change.joined, change.members);
+    assert_eq!(change.members[0].session, client.session_id());
+    let bob = join(&fixture, &client, "bob").await;
+    assert_eq!(ids(&next(&mut changes).await.members), ["ada", "bob"]);
+    with_timeout(bob.set_data("busy")).await.unwrap();
+    let change = next(&mut changes).await;
+    assert_eq!(
+        (ids(&change.changed), change.joined.len()),
+        (vec!["bob"], 0)
+    );
+    assert_eq!(&change.members[1].data[..], b"busy");
+    // What is below a member says nothing about the group.
+    assert_eq!(ada.id(), "ada");
+    with_timeout(ada.leave()).await.unwrap();
+    let change = next(&mut changes).await;
+    assert_eq!(
+        (ids(&change.left), ids(&change.members)),
+        (vec!["ada"], vec!["bob"])
+    );
+    assert_eq!(bob.group().members().await.unwrap(), change.members);
+    drop(bob);
+    assert_eq!(ids(&next(&mut changes).await.left), ["bob"]);
+    observer.close().await.unwrap();
+    assert!(
+        with_timeout(changes.next())
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_closed()
+    );
+    assert!(with_timeout(changes.next()).await.is_none());
+}
+
+#[tokio::test]
+async fn a_restarted_member_does_not_leave() {
+    let fixture = fixture("restart").await;
+    let (client, observer) = (fixture.client().await, fixture.client().await);
+    let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
+    // The process before this one, which the server believes to be alive.
+    let before = fixture.client().await;
+    let node = format!("{}/ada", fixture.path);
+    let create = before.create(node, "old").mode(CreateMode::Ephemeral);
+    create.with_parents().await.unwrap();
+    while next(&mut changes).await.members.is_empty() {}
+    let _ada = join(&fixture, &client, "ada").await;
+    let change = next(&mut changes).await;
+    assert_eq!(ids(&change.changed), ["ada"]);
+    assert!(change.left.is_empty() && change.joined.is_empty());
+    assert_eq!(change.members[0].session, client.session_id());
+}
+
+#[tokio::test]
+async fn curator_320_a_member_stays_through_a_lost_connection_and_is_back_after_a_lost_session() {
+    let fixture = fixture("flaps").await;
+    let observer = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let ada = join(&fixture, &client, "ada").await;
+    let mut changes = ada.group().changes();
+    observer.sync(&fixture.path).await.unwrap();
+    let mut seen = Group::new(&observer, &fixture.path).unwrap().changes();
+    let before = next(&mut seen).await;
+    assert_eq!(ids(&before.joined), ["ada"]);
+    for _ in 0..3 {
+        proxy.refuse(true);
+        proxy.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
+        proxy.refuse(false);
+        with_timeout(ada.wait_created()).await.unwrap();
+    }
+    // The first thing that others are told of since is what is written now, into the same node.
+    with_timeout(ada.set_data("still here")).await.unwrap();
+    let change = next(&mut seen).await;
+    assert_eq!(ids(&change.changed), ["ada"], "{change:?}");
+    assert!(
+        change.left.is_empty() && change.joined.is_empty(),
+        "{change:?}"
+    );
+    assert_eq!(change.members[0].session, before.members[0].session);
+
+    fixture.kill_session(&client).await;
+    let old = before.members[0].session;
+    let back = loop {
+        let change = next(&mut seen).await;
+        if let Some(ada) = change.members.first() {
+            break ada.clone();
+        }
+    };
+    assert!(back.session != old && back.session == client.session_id());
+    assert_eq!((&*back.id, &back.data[..]), ("ada", &b"still here"[..]));
+    // The member's own view has come through the same.
+    while next(&mut changes).await.members != [back.clone()] {}
+}
+
+/// Also when the earlier one has to look at the node again.
+#[tokio::test]
+async fn two_members_with_one_id_do_not_fight() {
+    let fixture = fixture("one-id").await;
+    let (early, proxy) = fixture.proxied(LONG_SESSION).await;
+    let late = fixture.client().await;
+    let first = join(&fixture, &early, "ada").await;
+    let second = join(&fixture, &late, "ada").await;
+    let mut states = first.state_changes();
+    while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
+    let node = format!("{}/ada", fixture.path);
+    let before = late.exists(&node).await.unwrap();
+    let looks = || {
+        let requests = proxy.requests();
+        requests.iter().filter(|op| **op == OpCode::EXISTS).count()
+    };
+    let looked = looks();
+    proxy.disconnect_all();
+    eventually("another look", WAIT_TIMEOUT, async || {
+        (looks() > looked).then_some(())
+    })
+    .await;
+    // Behind whatever followed from it.
+    early.sync(&node).await.unwrap();
+    assert_eq!(late.exists(&node).await.unwrap(), before);
+    assert_eq!(before.unwrap().ephemeral_owner, late.session_id());
+    assert_eq!(first.state(), NodeState::TakenOver);
+    drop(second);
+    with_timeout(first.wait_created()).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_first_question_of_a_new_member_is_answered_with_all() {
+    let fixture = fixture("first").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let _ada = join(&fixture, &other, "ada").await;
+    let _bob = join(&fixture, &other, "bob").await;
+    let eve = join(&fixture, &client, "eve").await;
+    let members = eve.group().members().await.unwrap();
+    assert_eq!(ids(&members), ["ada", "bob", "eve"]);
+    let first = next(&mut eve.group().changes()).await;
+    assert_eq!(first.members, members);
+}
+
+/// Servers before 3.9 would end the group's watch with the first event of another one on its path.
+#[tokio::test]
+async fn other_watches_of_the_client_on_the_path_do_not_end_the_changes() {
+    let fixture = fixture("watches").await;
+    let (client, observer) = (fixture.client().await, fixture.client().await);
+    client.create(&fixture.path, "").await.unwrap();
+    observer.sync(&fixture.path).await.unwrap();
+    let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
+    let mut known = BTreeMap::new();
+    assert_eq!(next(&mut changes).await, GroupChange::default());
+    let (_, node) = observer.exists(&fixture.path).watch().await.unwrap();
+    let (_, children) = observer.get_children(&fixture.path).watch().await.unwrap();
+    client.set_data(&fixture.path, "").await.unwrap();
+    with_timeout(node).await;
+    let _ada = join(&fixture, &client, "ada").await;
+    until(&mut changes, &mut known, &["ada"]).await;
+    with_timeout(children).await;
+    // One that is given up, too.
+    drop(observer.exists(&fixture.path).watch().await.unwrap());
+    let _bob = join(&fixture, &client, "bob").await;
+    until(&mut changes, &mut known, &["ada", "bob"]).await;
+}
+
+#[tokio::test]
+async fn fs_r16_changes_that_an_observer_was_cut_off_from_are_told() {
+    let fixture = fixture("gap").await;
+    let client = fixture.client().await;
+    let (observer, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
+    let mut known = BTreeMap::new();
+    let mut stays = Vec::new();
+    // More than are read in one request.
+    let names: Vec<_> = (0..70).map(|n| format!("{n:02}")).collect();
+    for name in &names {
+        stays.push(join(&fixture, &client, name).await);
+    }
+    let all: Vec<_> = names.iter().map(String::as_str).collect();
+    until(&mut changes, &mut known, &all).await;
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&observer, |state| !state.is_connected()).await;
+    with_timeout(stays.remove(0).leave()).await.unwrap();
+    let ada = join(&fixture, &client, "ada").await;
+    with_timeout(stays[0].set_data("new")).await.unwrap();
+    proxy.refuse(false);
+    let now: Vec<_> = all[1..].iter().copied().chain(["ada"]).collect();
+    until(&mut changes, &mut known, &now).await;
+    assert_eq!(&known["01"].data[..], b"new");
+
+    fixture.kill_session(&observer).await;
+    with_timeout(ada.leave()).await.unwrap();
+    until(&mut changes, &mut known, &all[1..]).await;
+}
+
+/// R15: what a change costs does not grow with the group.
+#[tokio::test]
+async fn fs_r15_one_change_reads_one_member() {
+    let fixture = fixture("large").await;
+    let client = fixture.client().await;
+    let (observer, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mut members = Vec::new();
+    for id in 0..100 {
+        let id = format!("{id:03}");
+        members.push(GroupMember::join(&client, &fixture.path, &id, "").unwrap());
+    }
+    for member in &members {
+        with_timeout(member.wait_created()).await.unwrap();
+    }
+    observer.sync(&fixture.path).await.unwrap();
+    let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
+    assert_eq!(next(&mut changes).await.members.len(), 100);
+    let requests = || {
+        let requests = proxy.requests();
+        requests.iter().filter(|op| **op != OpCode::PING).count()
+    };
+    for member in &members[..10] {
+        let before = requests();
+        with_timeout(member.set_data("busy")).await.unwrap();
+        let change = next(&mut changes).await;
+        assert_eq!(ids(&change.changed), [member.id()]);
+        let made = requests() - before;
+        assert!(made <= 2, "{made} requests");
+    }
+}
+
+#[tokio::test]
+async fn ids_that_are_no_names_are_refused() {
+    let fixture = fixture("ids").await;
+    let client = fixture.client().await;
+    let join = |id| GroupMember::join(&client, &fixture.path, id, "").unwrap_err();
+    assert!(matches!(join("a/b").kind(), ErrorKind::BadName(_)));
+    assert!(matches!(join("").kind(), ErrorKind::BadPath(_)));
+}

@@ -1,0 +1,447 @@
+//! What is special about a leader selector: work that begins and ends with the leadership. It queues as a mutex does.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use testkit::cancel::drop_after;
+use testkit::log::{Level, LogCapture};
+use testkit::proxy::Direction;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
+use tokio::sync::{Notify, mpsc};
+use zk_client::Client;
+use zk_recipes::{
+    ErrorKind, GuardWatcher, HoldState, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState,
+    LossReason,
+};
+
+fn selector(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderSelector {
+    let builder = LeaderSelector::builder(client, &fixture.path).id(id);
+    builder.build().unwrap()
+}
+
+fn again_and_again(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
+    let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();
+    builder.build().unwrap()
+}
+
+/// Work that sends its term, and goes on until it is dropped.
+fn endless(
+    terms: &mpsc::UnboundedSender<GuardWatcher>,
+) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
+{
+    let terms = terms.clone();
+    move |term| {
+        let terms = terms.clone();
+        Box::pin(async move {
+            terms.send(term).unwrap();
+            std::future::pending().await
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selectors_take_turns_and_never_work_side_by_side() {
+    const TERMS: usize = 15;
+    let fixture = RecipeFixture::new("selector-turns").await;
+    let at_work = Arc::new(AtomicUsize::new(0));
+    let mut running = Vec::new();
+    for _ in 0..5 {
+        let selector = again_and_again(&fixture.client().await, &fixture);
+        let at_work = Arc::clone(&at_work);
+        running.push(tokio::spawn(async move {
+            let (mut terms, mut last) = (0, None);
+            let done = selector.run(|term| {
+                terms += 1;
+                assert!(last < Some(term.fencing_token()));
+                last = Some(term.fencing_token());
+                let (at_work, enough) = (Arc::clone(&at_work), terms == TERMS);
+                async move {
+                    assert_eq!(at_work.fetch_add(1, Ordering::SeqCst), 0, "two lead");
+                    tokio::task::yield_now().await;
+                    at_work.fetch_sub(1, Ordering::SeqCst);
+                    if enough { Err("enough") } else { Ok(()) }
+                }
+            });
+            assert_eq!(done.await.unwrap(), Err("enough"));
+            assert_eq!(selector.state(), LeaderState::Closed);
+        }));
+    }
+    for selector in running {
+        with_timeout(selector).await.unwrap();
+    }
+    fixture.wait_clean(&fixture.client().await).await;
+}
+
+/// CURATOR-518, CURATOR-671: an interrupt ends one term, however often it is asked for.
+#[tokio::test]
+async fn curator_518_an_interrupt_ends_one_term() {
+    let fixture = RecipeFixture::new("selector-interrupt").await;
+    let client = fixture.client().await;
+    let selector = again_and_again(&client, &fixture);
+    assert!(!selector.interrupt_leadership() && !selector.requeue());
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let running = tokio::spawn({
+        let (selector, work) = (selector.clone(), endless(&sender));
+        async move { selector.run(work).await }
+    });
+    let mut last = None;
+    for _ in 0..5 {
+        let term = with_timeout(terms.recv()).await.unwrap();
+        assert!(last < Some(term.fencing_token()));
+        last = Some(term.fencing_token());
+        assert!(selector.interrupt_leadership() && selector.interrupt_leadership());
+        with_timeout(term.ended()).await;
+    }
+    with_timeout(terms.recv()).await.unwrap();
+    running.abort();
+    fixture.wait_clean(&client).await;
+
+    let once = self::selector(&client, &fixture, "once");
+    let run = once.run(endless(&sender));
+    let interrupt = async {
+        with_timeout(terms.recv()).await.unwrap();
+        // Once more after this one.
+        assert!(once.requeue() && !once.requeue());
+        assert!(once.interrupt_leadership());
+        with_timeout(terms.recv()).await.unwrap();
+        assert!(once.interrupt_leadership());
+    };
+    let (ended, ()) = tokio::join!(with_timeout(run), interrupt);
+    let ended = ended.unwrap_err();
+    assert!(matches!(ended.kind(), ErrorKind::Interrupted), "{ended}");
+    fixture.wait_clean(&client).await;
+}
+
+/// Another term that was asked for in a run that was dropped is not part of the next run.
+#[tokio::test]
+async fn a_term_that_was_asked_for_ends_with_its_run() {
+    let fixture = RecipeFixture::new("selector-asked").await;
+    let selector = selector(&fixture.client().await, &fixture, "one");
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let running = tokio::spawn({
+        let (selector, work) = (selector.clone(), endless(&sender));
+        async move { selector.run(work).await }
+    });
+    with_timeout(terms.recv()).await.unwrap();
+    assert!(selector.requeue());
+    running.abort();
+    assert!(running.await.unwrap_err().is_cancelled());
+    let mut terms = 0;
+    let done = selector.run(|_| {
+        terms += 1;
+        async { Ok::<_, ()>(()) }
+    });
+    with_timeout(done).await.unwrap().unwrap();
+    assert_eq!(terms, 1);
+}
+
+/// Only the first term has to come in time, and whoever does not get it is not in the way of others.
+#[tokio::test]
+async fn a_run_with_a_limit_does_no_work_if_others_lead_for_longer() {
+    let fixture = RecipeFixture::new("selector-limit").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let leader = selector(&other, &fixture, "leader");
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let leading = tokio::spawn({
+        let (leader, work) = (leader.clone(), endless(&sender));
+        async move { leader.run(work).await }
+    });
+    with_timeout(terms.recv()).await.unwrap();
+
+    let late = again_and_again(&client, &fixture);
+    let limits = [0, 30].map(Duration::from_millis);
+    // The second one is the instance that leads.
+    for selector in [&late, &leader] {
+        for limit in limits {
+            let never = |_| async { panic!("two lead") };
+            let ran = with_timeout(selector.run_timeout::<(), (), _>(limit, never)).await;
+            assert_eq!(ran.unwrap(), None);
+            assert_eq!(fixture.children(&client).await.len(), 1);
+        }
+    }
+    assert_eq!(late.state(), LeaderState::Closed);
+    assert!(leader.is_leading());
+    leading.abort();
+    fixture.wait_clean(&client).await;
+
+    let (next, terms, leads) = (
+        selector(&other, &fixture, "next"),
+        AtomicUsize::new(0),
+        Notify::new(),
+    );
+    let two_terms = late.run_timeout(Duration::ZERO, async |_| {
+        if terms.fetch_add(1, Ordering::SeqCst) == 1 {
+            return Err("enough");
+        }
+        leads.notify_one();
+        fixture.wait_children(&client, 2).await;
+        Ok(())
+    });
+    let between = async {
+        leads.notified().await;
+        let until_waited_for = next.run(async |_| {
+            eventually("the first one waits", WAIT_TIMEOUT, async || {
+                (late.position().await.unwrap() == Some(1)).then_some(())
+            })
+            .await;
+            Ok::<_, ()>(())
+        });
+        until_waited_for.await
+    };
+    let (ran, between) = with_timeout(async { tokio::join!(two_terms, between) }).await;
+    assert_eq!(ran.unwrap(), Some(Err("enough")));
+    assert_eq!(between.unwrap(), Ok(()));
+}
+
+#[tokio::test]
+async fn a_run_with_a_limit_that_is_dropped_at_any_await_point_leaves_nothing() {
+    let fixture = RecipeFixture::new("selector-limit-cancel").await;
+    let (client, watcher) = (fixture.client().await, fixture.client().await);
+    let selector = selector(&client, &fixture, "one");
+    for polls in 1.. {
+        let run = selector.run_timeout(Duration::ZERO, async |_| Ok::<_, ()>(()));
+        let ran = with_timeout(drop_after(run, polls)).await;
+        fixture.wait_clean(&watcher).await;
+        if let Some(ran) = ran {
+            assert_eq!(ran.unwrap(), Some(Ok(())));
+            assert!(polls > 1, "nothing was swept");
+            break;
+        }
+    }
+}
+
+/// R9: whatever comes of the work, the next one leads.
+#[tokio::test]
+async fn fs_r9_work_that_fails_or_panics_gives_the_leadership_back() {
+    let fixture = RecipeFixture::new("selector-panic").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let first = again_and_again(&client, &fixture);
+    let failed = with_timeout(first.run(async |_| Err::<(), _>("no disk"))).await;
+    assert_eq!(failed.unwrap(), Err("no disk"));
+    assert_eq!(fixture.children(&client).await.len(), 0);
+
+    let panics = tokio::spawn(async move {
+        first
+            .run(async |_| -> Result<(), ()> { panic!("the work panics on purpose") })
+            .await
+    });
+    let panicked = with_timeout(panics).await.unwrap_err();
+    assert!(panicked.is_panic());
+    let second = selector(&other, &fixture, "second");
+    let done = with_timeout(second.run(async |_| Ok::<_, ()>(7))).await;
+    assert_eq!(done.unwrap(), Ok(7));
+    fixture.wait_clean(&client).await;
+}
+
+/// CURATOR-171: an operator ends a term by deleting the leader's node. The work is dropped, and the reason told.
+#[tokio::test]
+async fn work_of_a_selector_whose_node_is_deleted_is_dropped() {
+    let fixture = RecipeFixture::new("selector-deleted").await;
+    let (client, operator) = (fixture.client().await, fixture.client().await);
+    let selector = again_and_again(&client, &fixture);
+    let mut states = selector.state_changes();
+    assert_eq!(states.next().await, Some(LeaderState::Closed));
+    let mut states = selector.state_changes();
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let running = tokio::spawn({
+        let (selector, work) = (selector.clone(), endless(&sender));
+        async move { selector.run(work).await }
+    });
+    let first = with_timeout(terms.recv()).await.unwrap();
+    let token = first.fencing_token();
+    assert_eq!(selector.position().await.unwrap(), Some(0));
+    while with_timeout(states.next()).await != Some(LeaderState::Leading(token)) {}
+    operator.delete(first.path()).await.unwrap();
+    let loss = LossReason::NodeDeleted;
+    assert_eq!(with_timeout(first.ended()).await, HoldState::Lost(loss));
+    let lost = with_timeout(states.next()).await;
+    assert_eq!(
+        lost,
+        Some(LeaderState::Lost {
+            token,
+            reason: loss
+        })
+    );
+    let next = with_timeout(terms.recv()).await.unwrap();
+    assert!(next.fencing_token() > token);
+    running.abort();
+    fixture.wait_clean(&client).await;
+
+    let once = self::selector(&client, &fixture, "once");
+    let stopped = with_timeout(once.run(async |term| {
+        operator.delete(term.path()).await.unwrap();
+        std::future::pending::<Result<(), ()>>().await
+    }));
+    let stopped = stopped.await.unwrap_err();
+    assert!(
+        matches!(stopped.kind(), ErrorKind::Lost(why) if *why == loss),
+        "{stopped}"
+    );
+}
+
+/// C-460: in a partition the work is dropped before that of the next leader begins, and the first one queues again.
+#[tokio::test]
+async fn work_in_a_partition_is_dropped_before_the_next_one_leads() {
+    let fixture = RecipeFixture::new("selector-partition").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let at_work = Arc::new(());
+    let mut work = endless(&sender);
+    let present = Arc::clone(&at_work);
+    let running = tokio::spawn({
+        let selector = again_and_again(&client, &fixture);
+        async move {
+            let work = |term| {
+                let (present, work) = (Arc::clone(&present), work(term));
+                async move {
+                    let _present = present;
+                    work.await
+                }
+            };
+            selector.run(work).await
+        }
+    });
+    let first = with_timeout(terms.recv()).await.unwrap();
+    // One here, one in the closure, one in the work.
+    assert_eq!(Arc::strong_count(&at_work), 3);
+    proxy.stall(Direction::ToServer, true);
+    proxy.stall(Direction::ToClient, true);
+    let second = selector(&other, &fixture, "second");
+    let token = with_timeout(second.run(async |term| {
+        assert_eq!(Arc::strong_count(&at_work), 2, "two at work");
+        Ok::<_, ()>(term.fencing_token())
+    }));
+    let token = token.await.unwrap().unwrap();
+    assert!(token > first.fencing_token());
+    proxy.disconnect_all();
+    proxy.heal();
+    let again = with_timeout(terms.recv()).await.unwrap();
+    assert!(again.fencing_token() > token);
+    running.abort();
+    fixture.wait_clean(&other).await;
+}
+
+#[tokio::test]
+async fn a_selector_and_a_latch_on_one_path_are_told_apart() {
+    let fixture = RecipeFixture::new("selector-latch").await;
+    let client = fixture.client().await;
+    let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
+    drop(with_timeout(latch.leadership()).await.unwrap());
+    let selector = selector(&client, &fixture, "late");
+    let refused = with_timeout(selector.run(async |_| Ok::<_, ()>(()))).await;
+    let refused = refused.unwrap_err();
+    assert!(
+        matches!(refused.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
+        "{refused}"
+    );
+    assert!(latch.is_leading());
+    with_timeout(latch.close()).await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+/// An observer is told what the leader's node holds, and what somebody writes into it later.
+#[tokio::test]
+async fn a_leader_is_followed_with_its_data() {
+    let fixture = RecipeFixture::new("selector-data").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let mut leaders = LeaderObserver::new(&other, &fixture.path)
+        .unwrap()
+        .changes();
+    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
+    let leaders = tokio::sync::Mutex::new(leaders);
+    let selector = selector(&client, &fixture, "first");
+    let done = selector.run(async |term| {
+        for data in ["first", "second", "third"] {
+            if data != "first" {
+                client.set_data(term.path(), data).await.unwrap();
+            }
+            let mut leaders = leaders.lock().await;
+            let leader = with_timeout(leaders.next())
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap();
+            assert_eq!((leader.path.as_path(), &*leader.id()), (term.path(), data));
+        }
+        Ok::<_, ()>(())
+    });
+    with_timeout(done).await.unwrap().unwrap();
+    let mut leaders = leaders.into_inner();
+    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
+}
+
+/// Who takes no part sees each leader, through lost connections and sessions, and leaves no watch.
+#[tokio::test]
+async fn leaders_are_followed_without_taking_part() {
+    let fixture = RecipeFixture::new("selector-observer").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let observer = LeaderObserver::new(&other, &fixture.path).unwrap();
+    let mut leaders = observer.changes();
+    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
+    let start = |id: &str| {
+        let latch = LeaderLatch::builder(&client, &fixture.path).id(id);
+        latch.start().unwrap()
+    };
+    let first = start("first");
+    let leader = with_timeout(leaders.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert_eq!(leader.id(), "first");
+    let second = start("second");
+    eventually("second in the queue", WAIT_TIMEOUT, async || {
+        (second.position().await.unwrap() == Some(1)).then_some(())
+    })
+    .await;
+    let nothing = tokio::time::timeout(Duration::from_millis(50), leaders.next());
+    assert!(
+        nothing.await.is_err(),
+        "the queue grew, and the leader is the same"
+    );
+    fixture.kill_session(&other).await;
+    with_timeout(first.close()).await.unwrap();
+    let leader = with_timeout(leaders.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert_eq!(leader.id(), "second");
+    let asked = observer.leader().await.unwrap().unwrap();
+    assert_eq!(asked.path, leader.path);
+    with_timeout(second.close()).await.unwrap();
+    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
+    drop(leaders);
+    fixture.wait_clean(&client).await;
+    let mut leaders = observer.changes();
+    other.close().await.unwrap();
+    assert!(
+        with_timeout(leaders.next())
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_closed()
+    );
+    assert!(with_timeout(leaders.next()).await.is_none());
+}
+
+/// Curator queues again after an error of the work.
+#[tokio::test]
+async fn a_selector_that_does_not_queue_again_after_an_error_says_so() {
+    let (log, _guard) = LogCapture::start(Level::WARN);
+    let fixture = RecipeFixture::new("selector-error").await;
+    let client = fixture.client().await;
+    let warnings = || log.lines_with("does not queue again").len();
+    for (again, expected) in [(false, 0), (true, 1)] {
+        let mut selector = LeaderSelector::builder(&client, &fixture.path);
+        if again {
+            selector = selector.auto_requeue();
+        }
+        let selector = selector.build().unwrap();
+        let ended = with_timeout(selector.run(async |_| Err::<(), _>("broken"))).await;
+        assert_eq!((ended.unwrap(), warnings()), (Err("broken"), expected));
+    }
+}

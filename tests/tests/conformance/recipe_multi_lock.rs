@@ -1,0 +1,157 @@
+//! `InterProcessMultiLock`: all of its locks or none. What it has in common with other locks is in `one_at_a_time`.
+
+use std::time::Duration;
+
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::RecipeFixture;
+use zk_client::Client;
+use zk_recipes::{
+    ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreV2,
+};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("multi-{test}")).await
+}
+
+fn mutex(fixture: &RecipeFixture, client: &Client, name: &str) -> InterProcessMutex {
+    InterProcessMutex::new(client, format!("{}/{name}", fixture.path)).unwrap()
+}
+
+#[tokio::test]
+async fn locks_of_all_kinds_are_held_together() {
+    let fixture = fixture("kinds").await;
+    let client = fixture.client().await;
+    let mutex = mutex(&fixture, &client, "mutex");
+    let both = InterProcessReadWriteLock::new(&client, format!("{}/rw", fixture.path)).unwrap();
+    let leases =
+        InterProcessSemaphoreV2::new(&client, format!("{}/leases", fixture.path), 1).unwrap();
+    let all = InterProcessMultiLock::builder()
+        .lock(&mutex)
+        .lock(both.read_lock())
+        .lock(&leases)
+        .build()
+        .unwrap();
+    let guard = with_timeout(all.acquire()).await.unwrap();
+    guard.verify().await.unwrap();
+    guard.fenced_multi().commit().await.unwrap();
+    // Each lock has its own token, as whoever takes that lock alone would get it.
+    let tokens = guard.fencing_tokens();
+    assert_eq!(tokens.len(), 3);
+    assert!(tokens.is_sorted() && tokens[2] == guard.fencing_token());
+    let holder = &mutex.participants().await.unwrap()[0];
+    assert_eq!(holder.fencing_token, tokens[0]);
+    assert!(mutex.try_acquire().await.unwrap().is_none());
+    assert!(both.write_lock().try_acquire().await.unwrap().is_none());
+    assert!(both.read_lock().try_acquire().await.unwrap().is_some());
+    assert!(leases.try_acquire().await.unwrap().is_none());
+    // One that is not free: the others are free again when that is said.
+    let lease_alone = InterProcessMultiLock::builder().lock(&leases).lock(&mutex);
+    assert!(
+        lease_alone
+            .build()
+            .unwrap()
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    guard.release().await.unwrap();
+    let lease = with_timeout(leases.try_acquire())
+        .await
+        .unwrap()
+        .expect("free");
+    let waited = all.acquire_timeout(Duration::from_millis(50));
+    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(mutex.try_acquire().await.unwrap().is_some());
+    lease.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn locks_that_do_not_go_together_are_refused() {
+    let fixture = fixture("refused").await;
+    let client = fixture.client().await;
+    let lock = mutex(&fixture, &client, "a");
+    let view = client.with_namespace(&fixture.path).unwrap();
+    let elsewhere = InterProcessMutex::new(&view, "/b").unwrap();
+    for refused in [
+        InterProcessMultiLock::builder(),
+        InterProcessMultiLock::builder().lock(&lock).lock(&lock),
+        InterProcessMultiLock::builder()
+            .lock(&lock)
+            .lock(&elsewhere),
+    ] {
+        let error = refused.build().unwrap_err();
+        assert!(
+            matches!(error.kind(), ErrorKind::InvalidArgument(_)),
+            "{error}"
+        );
+    }
+}
+
+/// The first lock is lost while the second is waited for: both are acquired again, the first one first.
+#[tokio::test]
+async fn a_lock_that_is_lost_meanwhile_is_acquired_again() {
+    let fixture = fixture("lost").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
+    let in_the_way = with_timeout(mutex(&fixture, &other, "second").acquire())
+        .await
+        .unwrap();
+    let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
+    let both = both.build().unwrap();
+    let acquiring = tokio::spawn(async move { both.acquire().await });
+    let held = eventually("the first is held", WAIT_TIMEOUT, async || {
+        let queue = second.participants().await.unwrap();
+        let held = first.participants().await.unwrap().into_iter().next()?;
+        (queue.len() == 2).then_some(held)
+    })
+    .await;
+    other.delete(&held.path).await.unwrap();
+    eventually("it is held again", WAIT_TIMEOUT, async || {
+        let queue = first.participants().await.unwrap();
+        (queue.len() == 1 && queue[0].path != held.path).then_some(())
+    })
+    .await;
+    assert!(!acquiring.is_finished());
+    in_the_way.release().await.unwrap();
+    let guard = with_timeout(acquiring).await.unwrap().unwrap();
+    guard.verify().await.unwrap();
+    guard.release().await.unwrap();
+    assert_eq!(first.participants().await.unwrap(), []);
+}
+
+/// The connection is gone when the time is up, and what was acquired cannot be given back now.
+#[tokio::test]
+async fn the_time_ends_without_a_connection_too() {
+    let fixture = fixture("time").await;
+    let (client, proxy) = fixture.proxied(Duration::from_secs(120)).await;
+    let other = fixture.client().await;
+    let in_the_way = with_timeout(mutex(&fixture, &other, "second").acquire())
+        .await
+        .unwrap();
+    let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
+    let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
+    let both = both.build().unwrap();
+    let acquiring = tokio::spawn(async move { both.acquire_timeout(Duration::from_secs(2)).await });
+    let queue = mutex(&fixture, &other, "second");
+    eventually("the second is waited for", WAIT_TIMEOUT, async || {
+        (queue.participants().await.unwrap().len() == 2).then_some(())
+    })
+    .await;
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    assert!(with_timeout(acquiring).await.unwrap().unwrap().is_none());
+    proxy.heal();
+    in_the_way.release().await.unwrap();
+    for name in ["first", "second"] {
+        let lock = mutex(&fixture, &other, name);
+        with_timeout(lock.acquire())
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+    }
+}

@@ -1,0 +1,579 @@
+//! `InterProcessMutex` without faults: its promises, and what it leaves behind. Faults are in `recipe_mutex_faults`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use testkit::cancel::is_pending;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{RecipeFixture, participant_paths};
+use zk_client::{Client, CreateMode};
+use zk_proto::{ErrorCode, OpCode};
+use zk_recipes::{
+    Error, ErrorKind, Guard, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE,
+    Revoker,
+};
+
+/// Starts an acquire on a task and waits until its node is in the queue.
+async fn queued(
+    fixture: &RecipeFixture,
+    watcher: &Client,
+    mutex: &InterProcessMutex,
+) -> tokio::task::JoinHandle<Result<Guard, Error>> {
+    let before = fixture.children(watcher).await.len();
+    let mutex = mutex.clone();
+    let waiting = tokio::spawn(async move { mutex.acquire().await });
+    fixture.wait_children(watcher, before + 1).await;
+    waiting
+}
+
+#[tokio::test]
+async fn nodes_are_those_of_curator() {
+    let fixture = RecipeFixture::new("wire").await;
+    let client = fixture.client().await;
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let name = guard.path().name().unwrap().to_owned();
+    let (prefix, number) = name.split_at(name.len() - 10);
+    assert_eq!(number, "0000000000");
+    assert!(prefix.starts_with("_c_") && prefix.ends_with("-lock-") && prefix.len() == 45);
+    assert_eq!(zk_client::protected::normalize(&name), "lock-0000000000");
+    let node = client.get_data(guard.path()).await.unwrap();
+    let text = std::str::from_utf8(&node.data).unwrap();
+    assert!(text.parse::<std::net::IpAddr>().is_ok(), "{text}");
+    assert_eq!(node.stat.ephemeral_owner, client.session_id());
+    assert_eq!(guard.session_id(), client.session_id());
+    assert_eq!(
+        guard.fencing_token().get(),
+        node.stat.czxid.0.cast_unsigned()
+    );
+    guard.release().await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+/// Netflix 29, 307: parents stay for ever unless they are containers.
+#[tokio::test]
+async fn netflix_29_parents_are_containers() {
+    let fixture = RecipeFixture::new("containers").await;
+    let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let mutex = InterProcessMutex::new(&client, format!("{}/a/b", fixture.path)).unwrap();
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let requests = proxy.requests();
+    let count = |op| requests.iter().filter(|seen| **seen == op).count();
+    assert!(count(OpCode::CREATE_CONTAINER) >= 3, "{requests:?}");
+    // The lock's own node, refused and then made; nothing else was.
+    assert_eq!(
+        (count(OpCode::CREATE2), count(OpCode::CREATE)),
+        (2, 0),
+        "{requests:?}"
+    );
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_guard_is_re_entered_and_the_last_one_lets_go() {
+    let fixture = RecipeFixture::new("reenter").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let again = guard.reenter();
+    let third = again.reenter();
+    assert_eq!(guard.path(), third.path());
+    assert_eq!(fixture.children(&client).await.len(), 1);
+    guard.release().await.unwrap();
+    drop(again);
+    assert!(fixture.mutex(&other).try_acquire().await.unwrap().is_none());
+    assert!(third.is_held());
+    third.verify().await.unwrap();
+    third.release().await.unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    let guard = fixture.mutex(&other).try_acquire().await.unwrap().unwrap();
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_owner_re_enters_one_instance_only() {
+    let fixture = RecipeFixture::new("owner").await;
+    let client = fixture.client().await;
+    let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
+    let (owner, stranger) = (Owner::new(), Owner::new());
+    assert!(!mutex.is_held_by(&owner));
+    let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let again = with_timeout(mutex.clone().acquire_as(&owner.clone()))
+        .await
+        .unwrap();
+    assert_eq!(guard.path(), again.path());
+    assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&stranger));
+    assert!(!other_instance.is_held_by(&owner));
+
+    let mut strange = Box::pin(mutex.acquire_as(&stranger));
+    let mut elsewhere = Box::pin(other_instance.acquire_as(&owner));
+    for waiting in [&mut strange, &mut elsewhere] {
+        let wait = tokio::time::timeout(Duration::from_millis(50), waiting);
+        assert!(wait.await.is_err());
+    }
+    drop(guard);
+    assert!(is_pending(strange.as_mut()).await && mutex.is_held_by(&owner));
+    again.release().await.unwrap();
+    assert!(!mutex.is_held_by(&owner));
+    let strange = with_timeout(strange).await.unwrap();
+    strange.release().await.unwrap();
+    with_timeout(elsewhere)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn two_tasks_of_one_owner_do_not_queue_behind_each_other() {
+    let fixture = RecipeFixture::new("owner-tasks").await;
+    let client = fixture.client().await;
+    let mutex = fixture.mutex(&client);
+    let owner = Owner::new();
+    let both = async { tokio::join!(mutex.acquire_as(&owner), mutex.acquire_as(&owner)) };
+    let (one, two) = with_timeout(both).await;
+    let (one, two) = (one.unwrap(), two.unwrap());
+    assert_eq!(one.path(), two.path());
+    drop(one);
+    two.release().await.unwrap();
+    // A hold that is over is not re-entered.
+    let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    assert!(next.is_held());
+    next.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_immediate_attempt_does_not_queue_and_does_not_write_in_vain() {
+    let fixture = RecipeFixture::new("try").await;
+    let client = fixture.client().await;
+    let (other, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    let before = proxy.requests().len();
+    assert!(fixture.mutex(&other).try_acquire().await.unwrap().is_none());
+    let made = proxy.requests().split_off(before);
+    assert!(
+        made.iter()
+            .all(|op| [OpCode::GET_CHILDREN2, OpCode::PING].contains(op)),
+        "{made:?}"
+    );
+    guard.release().await.unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    let mine = fixture.mutex(&other).try_acquire().await.unwrap().unwrap();
+    assert!(mine.is_held());
+    drop(mine);
+    fixture.wait_clean(&client).await;
+}
+
+/// CURATOR-43, Netflix 281.
+#[tokio::test]
+async fn curator_43_a_stray_child_neither_blocks_nor_lets_two_in() {
+    let fixture = RecipeFixture::new("stray").await;
+    let client = fixture.client().await;
+    for stray in ["0", "README", "lock-", "zzz", "batch-0000000000"] {
+        let path = format!("{}/{stray}", fixture.path);
+        client.create(path, "").with_parents().await.unwrap();
+    }
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let mut second = Box::pin(async {
+        let mutex = fixture.mutex(&client);
+        mutex.acquire().await
+    });
+    assert!(
+        tokio::time::timeout(Duration::from_millis(100), &mut second)
+            .await
+            .is_err()
+    );
+    assert_eq!(participant_paths(&fixture.mutex(&client)).await.len(), 2);
+    guard.release().await.unwrap();
+    with_timeout(second).await.unwrap().release().await.unwrap();
+}
+
+/// kazoo's names are waited for where that is asked for.
+#[tokio::test]
+async fn other_libraries_names_are_respected_on_request() {
+    let fixture = RecipeFixture::new("respect").await;
+    let client = fixture.client().await;
+    let kazoo = client
+        .create(
+            format!("{}/0123456789abcdef0123456789abcdef__lock__", fixture.path),
+            "",
+        )
+        .mode(CreateMode::EphemeralSequential)
+        .with_parents()
+        .await
+        .unwrap();
+    let mutex = InterProcessMutex::builder(&client, &fixture.path)
+        .extra_lock_name("__lock__")
+        .build()
+        .unwrap();
+    let mut waiting = Box::pin(mutex.acquire());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(100), &mut waiting)
+            .await
+            .is_err()
+    );
+    client.delete(&kazoo.path).await.unwrap();
+    with_timeout(waiting)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+}
+
+/// CURATOR-211: an own node that is not in the list is no grant.
+#[tokio::test]
+async fn curator_211_a_waiter_whose_node_is_deleted_queues_again() {
+    let fixture = RecipeFixture::new("vanish").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let waiter = queued(&fixture, &client, &fixture.mutex(&other)).await;
+    let first = participant_paths(&fixture.mutex(&client))
+        .await
+        .pop()
+        .unwrap();
+    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+        (fixture.watches().await >= 3).then_some(())
+    })
+    .await;
+    // A change of the own data does not end the watch over the own node.
+    Revoker::attempt_revoke(&client, &first).await.unwrap();
+    client.delete(&first).await.unwrap();
+    let again = eventually("another node", WAIT_TIMEOUT, async || {
+        let queue = participant_paths(&fixture.mutex(&client)).await;
+        queue.get(1).cloned()
+    })
+    .await;
+    assert_ne!(again, first);
+    assert!(!waiter.is_finished() && guard.is_held());
+    guard.release().await.unwrap();
+    let guard = with_timeout(waiter).await.unwrap().unwrap();
+    assert_eq!(guard.path(), again.as_path());
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_deleted_behind_its_holder_is_a_loss() {
+    let fixture = RecipeFixture::new("stolen").await;
+    let client = fixture.client().await;
+    let mutex = fixture.mutex(&client);
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let dropped = Arc::new(AtomicBool::new(false));
+    let flag = testkit::cancel::DropFlag(Arc::clone(&dropped));
+    let work = guard.run(async move {
+        let _flag = flag;
+        std::future::pending::<()>().await
+    });
+    let steal = client.delete(guard.path()).into_future();
+    let (stopped, stolen) = with_timeout(async { tokio::join!(work, steal) }).await;
+    stolen.unwrap();
+    assert!(
+        matches!(
+            stopped,
+            Err(ref error) if matches!(error.kind(), ErrorKind::Lost(LossReason::NodeDeleted))
+        ),
+        "{stopped:?}"
+    );
+    assert!(dropped.load(Ordering::SeqCst), "the work goes on");
+    assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
+    assert!(!guard.is_held() && guard.check_held().is_err());
+    assert!(guard.verify().await.unwrap_err().is_lost());
+    let again = guard.reenter();
+    assert!(!again.is_held());
+    drop(again);
+    assert!(guard.release().await.unwrap_err().is_lost());
+    let next = with_timeout(mutex.acquire()).await.unwrap();
+    assert_eq!(next.run(async { 7 }).await.unwrap(), 7);
+    next.release().await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn writes_behind_a_fence_are_refused_after_the_loss() {
+    let fixture = RecipeFixture::new("fence").await;
+    let client = fixture.client().await;
+    let register = format!("{}-register", fixture.path);
+    client.create(&register, "0").await.unwrap();
+    let guard = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let mut multi = guard.fenced_multi();
+    multi.set_data(&register, "1");
+    multi.commit().await.unwrap();
+    client.delete(guard.path()).await.unwrap();
+    let mut multi = guard.fenced_multi();
+    multi.set_data(&register, "2");
+    let refused = multi.commit().await.unwrap_err();
+    assert_eq!(
+        (refused.code(), refused.failed_index()),
+        (Some(ErrorCode::NO_NODE), Some(0))
+    );
+    assert_eq!(client.get_data(&register).await.unwrap().data, "1");
+}
+
+#[tokio::test]
+async fn holders_are_asked_to_let_go_also_before_they_hold() {
+    let fixture = RecipeFixture::new("revoke").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let revocable = |client| {
+        InterProcessMutex::builder(client, &fixture.path)
+            .revocable()
+            .build()
+            .unwrap()
+    };
+    let guard = with_timeout(revocable(&client).acquire()).await.unwrap();
+    assert!(client.get_data(guard.path()).await.unwrap().data.is_empty());
+    let mut requests = guard.revocations();
+    let waiter = queued(&fixture, &client, &revocable(&other)).await;
+    let queue = participant_paths(&revocable(&other)).await;
+    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+        (fixture.watches().await >= 3).then_some(())
+    })
+    .await;
+
+    // The one who waits is asked first, twice; then the holder, twice.
+    for path in [&queue[1], &queue[1], &queue[0]] {
+        Revoker::attempt_revoke(&other, path).await.unwrap();
+    }
+    assert_eq!(with_timeout(requests.next()).await, Some(()));
+    assert_eq!(
+        client.get_data(guard.path()).await.unwrap().data,
+        REVOKE_MESSAGE
+    );
+    Revoker::attempt_revoke(&other, &queue[0]).await.unwrap();
+    assert_eq!(
+        with_timeout(requests.next()).await,
+        Some(()),
+        "the watch is set again"
+    );
+    guard.release().await.unwrap();
+    assert_eq!(with_timeout(requests.next()).await, None);
+
+    let guard = with_timeout(waiter).await.unwrap().unwrap();
+    assert_eq!(
+        with_timeout(guard.revocations().next()).await,
+        Some(()),
+        "a request that came while waiting"
+    );
+    let gone = guard.path().to_owned();
+    guard.release().await.unwrap();
+    Revoker::attempt_revoke(&other, &gone).await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+/// R7: one release wakes one waiter, however many there are.
+#[tokio::test]
+async fn fs_r7_one_release_wakes_one_of_two_hundred() {
+    let fixture = RecipeFixture::new("herd").await;
+    let watcher = fixture.client().await;
+    let (crowd, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let guard = with_timeout(fixture.mutex(&watcher).acquire())
+        .await
+        .unwrap();
+    let mutex = fixture.mutex(&crowd);
+    let holding = Arc::new(AtomicUsize::new(0));
+    let waiting: Vec<_> = (0..200)
+        .map(|_| {
+            let (mutex, holding) = (mutex.clone(), Arc::clone(&holding));
+            tokio::spawn(async move {
+                let guard = mutex.acquire().await.unwrap();
+                assert_eq!(holding.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                holding.fetch_sub(1, Ordering::SeqCst);
+                guard.release().await.unwrap();
+            })
+        })
+        .collect();
+    fixture.wait_children(&watcher, 201).await;
+    // Each waiter reads and watches two nodes, its own and the one in front.
+    let reads = || {
+        proxy
+            .requests()
+            .iter()
+            .filter(|op| **op == OpCode::GET_DATA)
+            .count()
+    };
+    eventually("all wait", WAIT_TIMEOUT, async || {
+        (reads() == 400).then_some(())
+    })
+    .await;
+    // All but the holder's are of one session, which has one watch on each node.
+    eventually("all are watched", WAIT_TIMEOUT, async || {
+        (fixture.watches().await == 202).then_some(())
+    })
+    .await;
+    let before = proxy.requests().len();
+    guard.release().await.unwrap();
+    for waiter in waiting {
+        with_timeout(waiter).await.unwrap();
+    }
+    let made = proxy.requests().split_off(before);
+    let count = |op| made.iter().filter(|seen| **seen == op).count();
+    // A list for each who was woken, but for the first in line: a herd would need some 20 000. On a slow machine there is another one for each who
+    // has waited for its own client for so long that the log says so.
+    let lists = count(OpCode::GET_CHILDREN2);
+    assert!((199..400).contains(&lists), "{lists} lists");
+    assert_eq!(count(OpCode::DELETE), 200);
+    assert_eq!(
+        count(OpCode::GET_DATA),
+        0,
+        "the watches of the wait serve the guard"
+    );
+    assert_eq!(
+        count(OpCode::EXISTS),
+        0,
+        "never exists on a node that may be gone"
+    );
+    fixture.wait_clean(&watcher).await;
+}
+
+/// Whoever has one other client ahead holds as soon as it hears that this one is gone. With two ahead it asks who is left.
+#[tokio::test]
+async fn the_first_in_line_asks_nothing_before_it_holds() {
+    let fixture = RecipeFixture::new("first-in-line").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let mutex = fixture.mutex(&other);
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let between = with_timeout(mutex.enter()).await.unwrap();
+    let waiter = {
+        let mutex = fixture.mutex(&client);
+        tokio::spawn(async move { mutex.acquire().await })
+    };
+    let requests = |wanted| {
+        let made = proxy.requests();
+        made.iter().filter(|op| **op == wanted).count()
+    };
+    let watches = async |reads| {
+        eventually(
+            "the waiter watches the one ahead",
+            WAIT_TIMEOUT,
+            async || (requests(OpCode::GET_DATA) == reads).then_some(()),
+        )
+        .await;
+        // The one ahead may go as soon as this is answered, and with it the read.
+        client.sync(&fixture.path).await.unwrap();
+    };
+    watches(2).await;
+    let lists = requests(OpCode::GET_CHILDREN2);
+    with_timeout(between.leave()).await.unwrap();
+    watches(3).await;
+    assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
+    assert!(!waiter.is_finished(), "two hold");
+    guard.release().await.unwrap();
+    with_timeout(waiter)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
+    fixture.wait_clean(&other).await;
+}
+
+/// CURATOR-41: the error that the user sees is the first one, not that of the clean-up.
+#[tokio::test]
+async fn curator_41_refusals_are_told_as_they_are() {
+    let fixture = RecipeFixture::new("refused").await;
+    let client = fixture.client().await;
+    client
+        .create(&fixture.path, "")
+        .mode(CreateMode::Ephemeral)
+        .await
+        .unwrap();
+    let error = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NO_CHILDREN_FOR_EPHEMERALS));
+    client.delete(&fixture.path).await.unwrap();
+
+    // The own node cannot be read, and cannot be deleted either: the parent lets nobody delete.
+    use zk_proto::{Acl, Perms};
+    let mut no_delete = Acl::open_unsafe();
+    no_delete.perms = Perms::READ | Perms::CREATE | Perms::ADMIN;
+    client
+        .create(&fixture.path, "")
+        .acl(vec![no_delete])
+        .await
+        .unwrap();
+    let mut unreadable = Acl::open_unsafe();
+    unreadable.perms = Perms::WRITE;
+    let mutex = fixture.mutex(&client.with_acl(vec![unreadable]));
+    let error = with_timeout(mutex.acquire()).await.unwrap_err();
+    let source = error.client_error().expect("the client's error");
+    assert_eq!(
+        (source.code(), source.op()),
+        (Some(ErrorCode::NO_AUTH), OpCode::GET_DATA)
+    );
+    client.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn malformed_paths_are_refused_before_anything_is_sent() {
+    let fixture = RecipeFixture::new("paths").await;
+    let client = fixture.client().await;
+    for path in ["", "locks", "/locks/", "/a//b", "/a/../b"] {
+        let error = InterProcessMutex::new(&client, path).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{path}");
+    }
+    let named = |name| {
+        InterProcessMutex::builder(&client, &fixture.path)
+            .lock_name(name)
+            .build()
+    };
+    // Nodes of these names would not be recognised among the children, and an acquire would never end.
+    for name in ["", "-", "a/b/../", "a/b", "/"] {
+        let error = named(name).unwrap_err();
+        assert!(
+            matches!(error.kind(), ErrorKind::BadName(bad) if bad == name),
+            "{name}: {error:?}"
+        );
+    }
+    let error = named("\u{1}").unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::BadPath(_)));
+    // Digits are a name like another.
+    for name in ["0", "10"] {
+        let guard = with_timeout(named(name).unwrap().acquire()).await.unwrap();
+        guard.release().await.unwrap();
+    }
+}
+
+/// T12: a server closes the connection on which a frame comes that is too long, and would close the next one, too.
+#[tokio::test]
+async fn more_data_than_a_server_takes_is_refused_before_anything_is_sent() {
+    let fixture = RecipeFixture::new("large").await;
+    let client = fixture.client().await;
+    let holding = |bytes: usize| {
+        InterProcessMutex::builder(&client, &fixture.path)
+            .node_data(vec![7; bytes])
+            .build()
+    };
+    let most = zk_proto::frame::DEFAULT_MAX_FRAME_BYTES - (64 << 10);
+    let error = holding(most + 1).unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooLarge { bytes, limit } if (*bytes, *limit) == (most + 1, most))
+    );
+    let guard = with_timeout(holding(most).unwrap().acquire())
+        .await
+        .unwrap();
+    assert_eq!(
+        client.get_data(guard.path()).await.unwrap().data.len(),
+        most
+    );
+    guard.release().await.unwrap();
+}

@@ -1,0 +1,219 @@
+//! What goes wrong around nodes that a process keeps for others to see: ends at an awkward moment, former owners, and parents that go.
+
+use std::any::Any;
+use std::time::Duration;
+
+use testkit::options::Options;
+use testkit::proxy::{Direction, Proxy};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::backend::{Backend, Connect as _};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use zk_client::{Client, OpCode};
+use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
+
+/// So long does an answer take where a test has to act before it is there.
+const SLOW: Duration = Duration::from_millis(20);
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("keeper-{test}")).await
+}
+
+/// Waits for so many requests, or until no more are sent.
+async fn until_sent(proxy: &Proxy, before: usize, count: usize) {
+    let sent = eventually("the next request", WAIT_TIMEOUT, async || {
+        (requests(proxy) >= before + count).then_some(())
+    });
+    drop(tokio::time::timeout(SLOW * 5, sent).await);
+}
+
+/// How many requests there were, without pings.
+fn requests(proxy: &Proxy) -> usize {
+    let requests = proxy.requests();
+    requests.iter().filter(|op| **op != OpCode::PING).count()
+}
+
+/// CURATOR-297: also while the node is being created.
+#[tokio::test]
+async fn curator_297_a_node_that_is_closed_at_any_moment_leaves_nothing() {
+    let fixture = fixture("closed").await;
+    let watcher = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    proxy.delay(Direction::ToClient, SLOW);
+    let path = &format!("{}/a", fixture.path);
+    for persistent in [false, true] {
+        for sent in 0..5 {
+            let before = requests(&proxy);
+            let node = PersistentNode::builder(&client, path);
+            let node = if persistent { node.persistent() } else { node };
+            let node = node.start().unwrap();
+            until_sent(&proxy, before, sent).await;
+            with_timeout(node.close()).await.unwrap();
+            let left = synced_stat(&watcher, path).await;
+            assert_eq!(left, None, "after {sent} requests, {persistent}");
+        }
+    }
+    fixture.wait_clean(&watcher).await;
+}
+
+/// CURATOR-545: whatever a process had sent when it was gone, the server deletes the node when its time is over.
+#[tokio::test]
+async fn curator_545_a_node_with_a_time_to_live_ends_whenever_its_process_does() {
+    let options = Options::default()
+        .set("znode.container.checkIntervalMs", 10)
+        .set("znode.container.maxPerMinute", 60_000_000);
+    let server = Backend::start(options).await;
+    let watcher = server.client(LONG_SESSION).await;
+    for sent in 0..6 {
+        let proxy = server.proxy().await;
+        let client = proxy.client(LONG_SESSION).await;
+        proxy.delay(Direction::ToClient, SLOW);
+        let before = requests(&proxy);
+        let path = format!("/services/{sent}");
+        let ttl = Duration::from_millis(100);
+        let node = PersistentTtlNode::start(&client, &path, "", ttl).unwrap();
+        until_sent(&proxy, before, sent).await;
+        proxy.refuse(true);
+        proxy.disconnect_all();
+        eventually("the server deletes it", WAIT_TIMEOUT, async || {
+            let found = watcher.exists(&path).await.unwrap();
+            found.is_none().then_some(())
+        })
+        .await;
+        drop(node);
+    }
+}
+
+/// Keeps a node at a path, in one way or another, until what it returns is dropped.
+type Keep = fn(&Client, &str, Duration) -> Box<dyn Any>;
+
+/// What keeps a node ends with it, and with that the client, whose last handle it has.
+#[tokio::test]
+async fn github_1263_what_keeps_a_node_ends_with_it() {
+    let fixture = fixture("ended").await;
+    let watcher = fixture.client().await;
+    let path = &format!("{}/a", fixture.path);
+    let ttl = Duration::from_millis(50);
+    let keeps: [Keep; 3] = [
+        |client, path, _| Box::new(PersistentNode::start(client, path, "").unwrap()),
+        |client, path, ttl| Box::new(PersistentTtlNode::start(client, path, "", ttl).unwrap()),
+        |client, path, _| Box::new(GroupMember::join(client, path, "ada", "").unwrap()),
+    ];
+    for keep in keeps {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let kept = keep(&client, path, ttl);
+        drop(client);
+        eventually("the node", WAIT_TIMEOUT, async || {
+            watcher.exists(path).await.unwrap()
+        })
+        .await;
+        assert_eq!(proxy.open(), 1, "what keeps a node is a handle");
+        drop(kept);
+        eventually("the connection is closed", WAIT_TIMEOUT, async || {
+            (proxy.open() == 0).then_some(())
+        })
+        .await;
+        watcher
+            .delete(path)
+            .with_children()
+            .quietly()
+            .await
+            .unwrap();
+    }
+}
+
+/// R1: who had the node once, and was away while another client made one, writes nothing into that.
+#[tokio::test]
+async fn fs_r1_a_former_owner_writes_nothing() {
+    let fixture = fixture("former").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = &format!("{}/a", fixture.path);
+    let former = PersistentNode::start(&client, path, "former").unwrap();
+    with_timeout(former.wait_created()).await.unwrap();
+    for session_ends in [false, true] {
+        proxy.refuse(true);
+        proxy.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
+        if session_ends {
+            fixture.kill_session(&client).await;
+        }
+        let present = PersistentNode::start(&other, path, "present").unwrap();
+        with_timeout(present.wait_created()).await.unwrap();
+        let mut states = former.state_changes();
+        let late = former.set_data("late");
+        let taken = async {
+            proxy.refuse(false);
+            while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
+            other.sync(path).await.unwrap();
+            let node = other.get_data(path).await.unwrap();
+            assert_eq!(&node.data[..], b"present");
+            assert_eq!(
+                node.stat.mzxid, node.stat.czxid,
+                "written after its creation"
+            );
+            with_timeout(present.close()).await.unwrap();
+        };
+        // Whoever was first has it again, with what was to be written.
+        let (written, ()) = tokio::join!(with_timeout(late), taken);
+        written.unwrap();
+        other.sync(path).await.unwrap();
+        assert_eq!(&other.get_data(path).await.unwrap().data[..], b"late");
+    }
+}
+
+/// The one that came later has the node, also if it came before the earlier one knew that its own was there.
+#[tokio::test]
+async fn a_node_that_was_replaced_before_its_owner_looked_is_not_taken_back() {
+    let fixture = fixture("overtaken").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = &format!("{}/a", fixture.path);
+    other.create(&fixture.path, "").await.unwrap();
+    proxy.delay(Direction::ToClient, SLOW);
+    let early = PersistentNode::start(&client, path, "early").unwrap();
+    eventually("the create", WAIT_TIMEOUT, async || {
+        proxy.requests().contains(&OpCode::CREATE2).then_some(())
+    })
+    .await;
+    proxy.stall(Direction::ToClient, true);
+    eventually("the node", WAIT_TIMEOUT, async || {
+        other.exists(path).await.unwrap().map(drop)
+    })
+    .await;
+    let late = PersistentNode::start(&other, path, "late").unwrap();
+    with_timeout(late.wait_created()).await.unwrap();
+    proxy.heal();
+    let mut states = early.state_changes();
+    while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
+    assert_eq!(&other.get_data(path).await.unwrap().data[..], b"late");
+    with_timeout(late.close()).await.unwrap();
+    with_timeout(early.wait_created()).await.unwrap();
+}
+
+/// R20: the node comes back with its parents.
+#[tokio::test]
+async fn fs_r20_parents_that_are_deleted_are_made_again() {
+    let fixture = fixture("parents").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let group = format!("{}/deep/group", fixture.path);
+    let path = format!("{group}/ada");
+    let node = PersistentNode::start(&client, format!("{group}/node"), "").unwrap();
+    let member = GroupMember::join(&client, &group, "ada", "").unwrap();
+    let mut changes = Group::new(&other, &group).unwrap().changes();
+    with_timeout(member.wait_created()).await.unwrap();
+    with_timeout(node.wait_created()).await.unwrap();
+    for _ in 0..10 {
+        let before = synced_stat(&other, &path).await.expect("a node").czxid;
+        // Somebody may come back while others are deleted.
+        let deleted = other.delete(&fixture.path).with_children().await;
+        assert!(deleted.is_ok() || deleted.unwrap_err().code().is_some());
+        eventually("both are there again", WAIT_TIMEOUT, async || {
+            let ada = other.exists(&path).await.unwrap()?;
+            let node = other.exists(node.path()).await.unwrap()?;
+            (ada.czxid > before && node.czxid > before).then_some(())
+        })
+        .await;
+    }
+    with_timeout(async { while changes.next().await.unwrap().unwrap().members.len() != 2 {} })
+        .await;
+}

@@ -1,0 +1,719 @@
+//! Queues of work without faults: orders, what becomes of an item, what several clients do with one queue, and what is left behind.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use tests::backend::Connect as _;
+use tests::queue_workload::item_text;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use tokio::task::JoinSet;
+use zk_client::Client;
+use zk_recipes::{
+    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
+    DistributedQueue, Error, ErrorKind, QueueConsumer,
+};
+
+/// Long enough to find out that nothing comes.
+const BRIEFLY: Duration = Duration::from_millis(100);
+/// After which time a consumer gives back what it has claimed ahead.
+const UNASKED: Duration = Duration::from_secs(1);
+
+/// `path` is that of the queue; what belongs to it begins with the same text.
+pub(super) async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("work-{test}")).await
+}
+
+/// The next item.
+pub(super) async fn next(consumer: &mut QueueConsumer) -> Delivery {
+    with_timeout(consumer.next())
+        .await
+        .expect("the stream goes on")
+        .unwrap()
+}
+
+/// The next event that is no item.
+pub(super) async fn next_error(consumer: &mut QueueConsumer) -> Error {
+    with_timeout(consumer.next())
+        .await
+        .expect("the stream goes on")
+        .unwrap_err()
+}
+
+/// Takes so many items and acknowledges them.
+pub(super) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<String> {
+    let mut taken = Vec::new();
+    for _ in 0..count {
+        let delivery = next(consumer).await;
+        taken.push(item_text(&delivery));
+        with_timeout(delivery.ack()).await.unwrap();
+    }
+    taken
+}
+
+/// The children of a path, with everything that was done before, also by clients of other members of an ensemble.
+pub(super) async fn names(client: &Client, path: &str) -> Vec<String> {
+    client.sync(path).await.unwrap();
+    match client.get_children(path).await {
+        Ok(children) => children.names,
+        Err(error) if error.is_no_node() => Vec::new(),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// Waits until no claim, no receipt and no watch is left, and so many items.
+pub(super) async fn until_left(fixture: &RecipeFixture, client: &Client, items: usize) {
+    eventually(
+        &format!("{items} items and nothing else"),
+        WAIT_TIMEOUT,
+        async || {
+            let locks = format!("{}-locks", fixture.path);
+            for name in names(client, &locks).await {
+                // An expired session leaves an empty container, which the server deletes later.
+                let is_owner = name.starts_with("owner-");
+                if !is_owner || !names(client, &format!("{locks}/{name}")).await.is_empty() {
+                    return None;
+                }
+            }
+            let is_clean = fixture.watches().await == 0;
+            (is_clean && fixture.children(client).await.len() == items).then_some(())
+        },
+    )
+    .await;
+}
+
+/// On several threads, because the answers to what is claimed together are then taken in any order.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_has_its_order() {
+    let fixture = fixture("order").await;
+    let client = fixture.client().await;
+    let path = |kind: &str| format!("{}/{kind}", fixture.path);
+
+    let plain = DistributedQueue::new(&client, path("plain")).unwrap();
+    for item in ["1", "2"] {
+        with_timeout(plain.put(item).send()).await.unwrap();
+    }
+    with_timeout(plain.put_all(["3", "4"]).send())
+        .await
+        .unwrap();
+    assert_eq!(plain.len().await.unwrap(), 4);
+    assert_eq!(drain(&mut plain.consume(), 4).await, ["1", "2", "3", "4"]);
+    assert!(plain.is_empty().await.unwrap());
+
+    let urgent = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
+    for (item, priority) in [
+        ("e", i32::MAX),
+        ("c", 5),
+        ("a", i32::MIN),
+        ("b", -1),
+        ("d", 5),
+    ] {
+        with_timeout(urgent.put(item, priority).send())
+            .await
+            .unwrap();
+    }
+    let mut consumer = urgent.consume();
+    for (item, priority) in [
+        ("a", i32::MIN),
+        ("b", -1),
+        ("c", 5),
+        ("d", 5),
+        ("e", i32::MAX),
+    ] {
+        let delivery = next(&mut consumer).await;
+        assert_eq!(
+            (item_text(&delivery).as_str(), delivery.priority()),
+            (item, Some(priority))
+        );
+        with_timeout(delivery.ack()).await.unwrap();
+    }
+
+    let later = DistributedDelayQueue::new(&client, path("delay")).unwrap();
+    with_timeout(later.put("second", Duration::ZERO).send())
+        .await
+        .unwrap();
+    let due = SystemTime::now() + Duration::from_millis(400);
+    with_timeout(later.put_at("third", due).send())
+        .await
+        .unwrap();
+    let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
+    with_timeout(later.put_at("first", past).send())
+        .await
+        .unwrap();
+    assert_eq!(
+        drain(&mut later.consume(), 3).await,
+        ["first", "second", "third"]
+    );
+    assert!(SystemTime::now() >= due, "delivered before its time");
+
+    let named = DistributedIdQueue::new(&client, path("id")).unwrap();
+    for (item, id) in [("1", "z"), ("2", "a"), ("3", "m/n|o")] {
+        with_timeout(named.put(item, id).send()).await.unwrap();
+    }
+    let mut consumer = named.consume();
+    for (item, id) in [("1", "z"), ("2", "a"), ("3", "m_n_o")] {
+        let delivery = next(&mut consumer).await;
+        assert_eq!(
+            (item_text(&delivery).as_str(), delivery.id()),
+            (item, Some(id))
+        );
+        with_timeout(delivery.ack()).await.unwrap();
+    }
+}
+
+/// An item that comes while others wait, and is more urgent, is the next one.
+#[tokio::test]
+async fn the_most_urgent_item_overtakes_those_that_wait() {
+    let fixture = fixture("urgent").await;
+    let client = fixture.client().await;
+    let queue = DistributedPriorityQueue::new(&client, &fixture.path).unwrap();
+    for number in 0..10 {
+        with_timeout(queue.put(number.to_string(), 10).send())
+            .await
+            .unwrap();
+    }
+    let mut consumer = queue.consume();
+    let slow = next(&mut consumer).await;
+    with_timeout(queue.put("fire", 1).send()).await.unwrap();
+    assert_eq!(item_text(&next(&mut consumer).await), "fire");
+    with_timeout(slow.ack()).await.unwrap();
+}
+
+#[tokio::test]
+async fn items_are_acknowledged_in_any_order() {
+    let fixture = fixture("any-order").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put_all(["1", "2", "3", "4"]).send())
+        .await
+        .unwrap();
+    let mut consumer = queue.consume();
+    let mut held = Vec::new();
+    for _ in 0..4 {
+        held.push(next(&mut consumer).await);
+    }
+    let [one, two, three, four] = <[_; 4]>::try_from(held).unwrap();
+    with_timeout(three.ack()).await.unwrap();
+    with_timeout(one.ack()).await.unwrap();
+    assert_eq!(queue.len().await.unwrap(), 2);
+    // Nobody else gets what is being worked on.
+    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let mut other = theirs.consume();
+    assert!(tokio::time::timeout(BRIEFLY, other.next()).await.is_err());
+    with_timeout(four.ack()).await.unwrap();
+    drop(two);
+    drop(consumer);
+    assert_eq!(drain(&mut other, 1).await, ["2"]);
+    drop(other);
+    drop((queue, theirs));
+    until_left(&fixture, &client, 0).await;
+}
+
+/// What is dropped keeps its place: it comes again before those behind it, unless they are had already.
+/// Nobody waits for each, and all are out of the queue when `flush` returns; it tells if one was not.
+#[tokio::test]
+async fn items_are_acknowledged_in_the_background() {
+    let fixture = fixture("background-ack").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    queue
+        .put_all((0..300).map(|item| item.to_string()))
+        .await
+        .unwrap();
+    let mut consumer = queue.consume();
+    for item in 0..300 {
+        let delivery = next(&mut consumer).await;
+        assert_eq!(item_text(&delivery), item.to_string());
+        with_timeout(delivery.ack_in_background()).await;
+    }
+    with_timeout(queue.flush()).await.unwrap();
+    assert!(queue.is_empty().await.unwrap());
+    queue.put("another").await.unwrap();
+    let delivery = next(&mut consumer).await;
+    // An operator is faster.
+    let node = format!("{}/{}", fixture.path, delivery.node());
+    client.delete(&node).await.unwrap();
+    delivery.ack_in_background().await;
+    assert!(with_timeout(queue.flush()).await.unwrap_err().is_lost());
+    with_timeout(queue.flush()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_delivery_that_is_dropped_comes_again() {
+    let fixture = fixture("dropped").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put_all(["1", "2"]).send())
+        .await
+        .unwrap();
+    let mut consumer = queue.consume();
+    let first = next(&mut consumer).await;
+    let node = first.node().to_owned();
+    drop(first);
+    let mut seen = BTreeSet::new();
+    while seen.len() < 2 {
+        let delivery = next(&mut consumer).await;
+        if item_text(&delivery) == "1" {
+            assert_eq!(delivery.node(), node);
+        }
+        seen.insert(item_text(&delivery));
+        with_timeout(delivery.ack()).await.unwrap();
+    }
+    // Deliveries that outlive their consumer are given back too.
+    with_timeout(queue.put("3").send()).await.unwrap();
+    let last = next(&mut consumer).await;
+    drop(consumer);
+    drop(last);
+    let mut consumer = queue.consume();
+    assert_eq!(drain(&mut consumer, 1).await, ["3"]);
+    drop((consumer, queue));
+    until_left(&fixture, &client, 0).await;
+}
+
+/// CURATOR-56, CURATOR-224, CURATOR-250: neither longer names nor a lost id, priority or time, however often an item is put back.
+#[tokio::test]
+async fn curator_56_an_item_that_is_put_back_stays_what_it_is() {
+    let fixture = fixture("requeue").await;
+    let client = fixture.client().await;
+    let path = |kind: &str| format!("{}/{kind}", fixture.path);
+    let again = async |mut consumer: QueueConsumer, times: usize| {
+        let mut first = None;
+        for _ in 0..times {
+            let delivery = next(&mut consumer).await;
+            let node = delivery.node();
+            let said = (
+                node.split_at(node.len() - 10).0.to_owned(),
+                delivery.id().map(str::to_owned),
+                delivery.priority(),
+                delivery.due(),
+                item_text(&delivery),
+            );
+            assert_eq!(*first.get_or_insert_with(|| said.clone()), said);
+            with_timeout(delivery.requeue()).await.unwrap();
+        }
+        first.unwrap()
+    };
+    let plain = DistributedQueue::new(&client, path("plain")).unwrap();
+    with_timeout(plain.put("x").send()).await.unwrap();
+    assert_eq!(again(plain.consume(), 20).await.0, "queue-");
+    let named = DistributedIdQueue::new(&client, path("id")).unwrap();
+    with_timeout(named.put("x", "7").send()).await.unwrap();
+    assert_eq!(
+        again(named.consume(), testkit::scaled(20, 1000))
+            .await
+            .1
+            .as_deref(),
+        Some("7")
+    );
+    let urgent = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
+    with_timeout(urgent.put("x", -7).send()).await.unwrap();
+    assert_eq!(again(urgent.consume(), 20).await.2, Some(-7));
+    let later = DistributedDelayQueue::new(&client, path("delay")).unwrap();
+    let due = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
+    with_timeout(later.put_at("x", due).send()).await.unwrap();
+    assert_eq!(again(later.consume(), 20).await.3, Some(due));
+}
+
+#[tokio::test]
+async fn an_item_that_is_put_back_comes_behind_the_others() {
+    let fixture = fixture("behind").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put_all(["1", "2", "3"]).send())
+        .await
+        .unwrap();
+    let mut consumer = queue.consume();
+    with_timeout(next(&mut consumer).await.requeue())
+        .await
+        .unwrap();
+    assert_eq!(drain(&mut consumer, 3).await, ["2", "3", "1"]);
+}
+
+/// What is set aside is in a queue of its own, with its id.
+#[tokio::test]
+async fn what_is_set_aside_can_be_taken_there() {
+    let fixture = fixture("aside").await;
+    let client = fixture.client().await;
+    let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put("bad", "7").send()).await.unwrap();
+    let mut consumer = queue.consume();
+    with_timeout(next(&mut consumer).await.dead_letter())
+        .await
+        .unwrap();
+    assert!(queue.is_empty().await.unwrap());
+    let aside = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
+    let seen = aside.peek_many(2).await.unwrap();
+    assert_eq!(seen.len(), 1);
+    assert_eq!(
+        (&*seen[0].data, seen[0].id.as_deref()),
+        (&b"bad"[..], Some("7"))
+    );
+    let delivery = next(&mut aside.consume()).await;
+    assert_eq!(
+        (item_text(&delivery).as_str(), delivery.id()),
+        ("bad", Some("7"))
+    );
+    with_timeout(delivery.ack()).await.unwrap();
+}
+
+/// Somebody else's nodes in the queue: what cannot be read is moved out of the way and told, what has another name stays.
+#[tokio::test]
+async fn items_that_cannot_be_read_hold_up_nobody() {
+    let fixture = fixture("unreadable").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (bad, stray) = (
+        format!("{}/queue-0", fixture.path),
+        format!("{}/README", fixture.path),
+    );
+    for consume in [
+        DistributedQueue::consume,
+        DistributedQueue::consume_at_most_once,
+    ] {
+        client
+            .create(&bad, "plain text")
+            .with_parents()
+            .await
+            .unwrap();
+        client.create(&stray, "").await.unwrap();
+        with_timeout(queue.put("good").send()).await.unwrap();
+        let mut consumer = consume(&queue);
+        let error = next_error(&mut consumer).await;
+        let ErrorKind::InvalidItem { node, .. } = error.kind() else {
+            panic!("{error}");
+        };
+        assert_eq!(node, "queue-0");
+        assert_eq!(drain(&mut consumer, 1).await, ["good"]);
+        assert_eq!(fixture.children(&client).await, ["README"]);
+        let aside = format!("{}-aside", fixture.path);
+        let moved = names(&client, &aside).await;
+        let moved = format!("{aside}/{}", moved[0]);
+        assert_eq!(client.get_data(&moved).await.unwrap().data, "plain text");
+        client.delete(&moved).await.unwrap();
+        client.delete(&stray).await.unwrap();
+    }
+}
+
+/// A node with three items, as Java's `putMulti` makes it.
+const THREE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
+
+#[tokio::test]
+async fn of_several_items_in_a_node_only_the_rest_comes_again() {
+    let fixture = fixture("several").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let node = format!("{}/queue-0000000000", fixture.path);
+    client.create(&node, THREE).with_parents().await.unwrap();
+    for (count, expected) in [(0, &[][..]), (2, &["x", "y"]), (9, &["x", "y", "z"])] {
+        let seen = queue.peek_many(count).await.unwrap();
+        let seen: Vec<_> = seen.into_iter().map(|item| item.data).collect();
+        assert_eq!(seen, expected);
+    }
+    let mut consumer = queue.consume();
+    let (x, y, z) = (
+        next(&mut consumer).await,
+        next(&mut consumer).await,
+        next(&mut consumer).await,
+    );
+    assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
+    with_timeout(y.ack()).await.unwrap();
+    // One of them is put back, which makes it an item of its own.
+    with_timeout(x.requeue()).await.unwrap();
+    assert_eq!(fixture.children(&client).await.len(), 2);
+    // Its process dies with the last one.
+    fixture.kill_session(&client).await;
+    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let mut consumer = theirs.consume();
+    let mut rest = drain(&mut consumer, 2).await;
+    rest.sort();
+    assert_eq!(rest, ["x", "z"]);
+    assert!(with_timeout(z.ack()).await.unwrap_err().is_lost());
+    assert!(theirs.is_empty().await.unwrap());
+}
+
+/// Items that were taken out of the queue before somebody works on them are lost with their process, and not otherwise: neither a user who
+/// does something else for a while nor one who stops taking items loses any.
+#[tokio::test]
+async fn a_consumer_that_takes_items_first_loses_none_by_itself() {
+    let fixture = fixture("at-most-once").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let node = format!("{}/queue-0000000000", fixture.path);
+    client.create(&node, THREE).with_parents().await.unwrap();
+    let mut consumer = queue.consume_at_most_once();
+    let first = next(&mut consumer).await;
+    assert_eq!(item_text(&first), "x");
+    assert!(first.watcher().is_none());
+    assert!(
+        queue.is_empty().await.unwrap(),
+        "taken before it is worked on"
+    );
+    // Longer than a consumer keeps what it has claimed ahead.
+    tokio::time::sleep(2 * UNASKED).await;
+    assert_eq!(drain(&mut consumer, 1).await, ["y"]);
+    assert_eq!(drain(&mut consumer, 1).await, ["z"]);
+    // Nobody waits any more when the item comes.
+    assert!(
+        tokio::time::timeout(BRIEFLY, consumer.next())
+            .await
+            .is_err()
+    );
+    with_timeout(queue.put("late").send()).await.unwrap();
+    drop(consumer);
+    let mut consumer = queue.consume_at_most_once();
+    let late = next(&mut consumer).await;
+    assert_eq!(item_text(&late), "late");
+    with_timeout(late.requeue()).await.unwrap();
+    let late = next(&mut consumer).await;
+    assert_eq!(with_timeout(late.run(async { 7 })).await.unwrap(), 7);
+    with_timeout(late.ack()).await.unwrap();
+    drop((consumer, queue, first));
+    until_left(&fixture, &client, 0).await;
+}
+
+/// Producers wait while the queue is full, and none of them is forgotten.
+#[tokio::test]
+async fn a_queue_that_is_full_holds_up_its_producers() {
+    const LIMIT: usize = 5;
+    const PRODUCERS: usize = 4;
+    const EACH: usize = 25;
+    let fixture = fixture("full").await;
+    let mut producers = JoinSet::new();
+    for producer in 0..PRODUCERS {
+        let client = fixture.client().await;
+        let queue = DistributedQueue::builder(&client, &fixture.path).max_items(LIMIT as u32);
+        let queue = queue.build().unwrap();
+        producers.spawn(async move {
+            for number in 0..EACH {
+                let item = format!("{producer}-{number}");
+                // The background has the same limit.
+                if producer == 0 {
+                    queue.put(item).in_background().await.unwrap();
+                } else {
+                    queue.put(item).await.unwrap();
+                }
+            }
+            queue.flush().await.unwrap();
+        });
+    }
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    eventually("so many items", WAIT_TIMEOUT, async || {
+        (queue.len().await.unwrap() as usize >= LIMIT).then_some(())
+    })
+    .await;
+    let full = wait_stable("items", async || queue.len().await.unwrap()).await as usize;
+    // Each may add a put that it had room for, and the background puts several at once.
+    assert!(
+        (LIMIT..2 * LIMIT + PRODUCERS).contains(&full),
+        "{full} items"
+    );
+    let mut consumer = queue.consume();
+    let taken: BTreeSet<_> = drain(&mut consumer, PRODUCERS * EACH)
+        .await
+        .into_iter()
+        .collect();
+    assert_eq!(taken.len(), PRODUCERS * EACH);
+    while let Some(done) = with_timeout(producers.join_next()).await {
+        done.unwrap();
+    }
+    drop((consumer, queue));
+    until_left(&fixture, &client, 0).await;
+
+    let small = DistributedQueue::builder(&client, &fixture.path)
+        .max_items(1)
+        .build()
+        .unwrap();
+    let error = small.put_all(["1", "2"]).await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooManyItems { items: 2, limit: 1 }),
+        "{error}"
+    );
+}
+
+/// Items in the background go into whatever room there is: they do not wait until all of them fit at once, which may never be.
+#[tokio::test]
+async fn the_background_fills_a_queue_that_somebody_is_at_work_on() {
+    let fixture = fixture("full-background").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::builder(&client, &fixture.path)
+        .max_items(4)
+        .build()
+        .unwrap();
+    with_timeout(queue.put("long work").send()).await.unwrap();
+    let mut consumer = queue.consume();
+    let long = next(&mut consumer).await;
+    for number in 0..8 {
+        with_timeout(queue.put(number.to_string()).in_background())
+            .await
+            .unwrap();
+    }
+    assert_eq!(
+        drain(&mut consumer, 8).await,
+        ["0", "1", "2", "3", "4", "5", "6", "7"]
+    );
+    with_timeout(queue.flush()).await.unwrap();
+    with_timeout(long.ack()).await.unwrap();
+}
+
+/// One item that is refused takes no others with it, though many share a transaction.
+#[tokio::test]
+async fn an_item_that_is_refused_in_the_background_is_told_and_harms_no_other() {
+    let fixture = fixture("refused").await;
+    let client = fixture.client().await;
+    let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
+    for number in 0..20 {
+        let id = if number == 7 { "no\0name" } else { "name" };
+        with_timeout(queue.put(number.to_string(), id).in_background())
+            .await
+            .unwrap();
+    }
+    let error = with_timeout(queue.flush()).await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Request(_)), "{error}");
+    with_timeout(queue.flush()).await.expect("told once");
+    let expected: Vec<_> = (0..20)
+        .filter(|n| *n != 7)
+        .map(|n: i32| n.to_string())
+        .collect();
+    assert_eq!(drain(&mut queue.consume(), 19).await, expected);
+    let large = vec![0; 2 << 20];
+    let error = queue.put(large, "large").in_background().await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooLarge { .. }),
+        "{error}"
+    );
+}
+
+/// Items that somebody is at work on are not removed.
+#[tokio::test]
+async fn items_are_removed_by_their_id() {
+    let fixture = fixture("remove").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
+    for (item, id) in [("1", "a"), ("2", "a"), ("3", "b"), ("4", "a")] {
+        with_timeout(queue.put(item, id).send()).await.unwrap();
+    }
+    let first = queue.peek().await.unwrap().unwrap();
+    assert_eq!((&*first.data, first.id.as_deref()), (&b"1"[..], Some("a")));
+    let mut consumer = queue.consume();
+    let held = next(&mut consumer).await;
+    let theirs = DistributedIdQueue::new(&other, &fixture.path).unwrap();
+    assert_eq!(with_timeout(theirs.remove("a")).await.unwrap(), 2);
+    assert_eq!(with_timeout(theirs.remove("a")).await.unwrap(), 0);
+    assert_eq!(with_timeout(theirs.remove("nobody")).await.unwrap(), 0);
+    with_timeout(held.ack()).await.unwrap();
+    assert_eq!(drain(&mut consumer, 1).await, ["3"]);
+}
+
+/// A consumer that nobody asks for items claims none, however fast its user was before.
+#[tokio::test]
+async fn a_consumer_that_is_not_asked_is_quiet() {
+    let fixture = fixture("quiet").await;
+    let client = fixture.client().await;
+    let proxy = fixture.server.proxy().await;
+    let ours = proxy.client(LONG_SESSION).await;
+    let queue = DistributedQueue::new(&ours, &fixture.path).unwrap();
+    let items: Vec<_> = (0..300).map(|number| number.to_string()).collect();
+    with_timeout(queue.put_all(&items).send()).await.unwrap();
+    let mut consumer = queue.consume();
+    drain(&mut consumer, 100).await;
+    stable_request_count(&ours, &proxy).await;
+    // What was claimed ahead is given back, and nothing is claimed instead.
+    let claims = format!("{}-locks", fixture.path);
+    eventually("no claims", WAIT_TIMEOUT, async || {
+        let claims = names(&client, &claims).await;
+        claims
+            .iter()
+            .all(|name| name.starts_with("receipt"))
+            .then_some(())
+    })
+    .await;
+    let before = stable_request_count(&ours, &proxy).await;
+    tokio::time::sleep(2 * UNASKED).await;
+    let after = stable_request_count(&ours, &proxy).await;
+    assert_eq!(after, before, "an idle consumer sent requests");
+    assert_eq!(drain(&mut consumer, 200).await, items[100..]);
+}
+
+/// Several clients, and two consumers of one client: each item goes to one of them, and is acknowledged once.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_consumers_share_a_queue() {
+    let items: usize = testkit::scaled(300, 1_500);
+    let fixture = fixture("many").await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    for number in 0..items {
+        with_timeout(queue.put(number.to_string()).in_background())
+            .await
+            .unwrap();
+    }
+    with_timeout(queue.flush()).await.unwrap();
+    assert_eq!(queue.len().await.unwrap() as usize, items);
+    let (done, mut taken) = tokio::sync::mpsc::unbounded_channel();
+    let mut consumers = JoinSet::new();
+    for of_one_client in [1, 1, 2] {
+        let client = fixture.client().await;
+        for _ in 0..of_one_client {
+            let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+            let done = done.clone();
+            consumers.spawn(async move {
+                let mut consumer = queue.consume();
+                while let Some(delivery) = consumer.next().await {
+                    let delivery = delivery.unwrap();
+                    let item = item_text(&delivery);
+                    delivery.ack().await.unwrap();
+                    done.send(item).unwrap();
+                }
+            });
+        }
+    }
+    let mut seen = BTreeSet::new();
+    while seen.len() < items {
+        let item = with_timeout(taken.recv()).await.unwrap();
+        assert!(seen.insert(item.clone()), "{item} was delivered twice");
+    }
+    client.sync(&fixture.path).await.unwrap();
+    assert!(queue.is_empty().await.unwrap());
+    consumers.shutdown().await;
+    assert!(taken.try_recv().is_err());
+    drop(queue);
+    until_left(&fixture, &client, 0).await;
+}
+
+/// A client that is closed ends the stream, whatever its consumer was waiting for.
+#[tokio::test]
+async fn a_client_that_is_closed_ends_the_stream() {
+    let fixture = fixture("closed").await;
+    let other = fixture.client().await;
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put("held").send()).await.unwrap();
+    let mut consumer = queue.consume();
+    let held = next(&mut consumer).await;
+    let (ended, closed) = tokio::join!(
+        with_timeout(async {
+            while let Some(next) = consumer.next().await {
+                let error = next.unwrap_err();
+                assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+            }
+        }),
+        async {
+            tokio::task::yield_now().await;
+            with_timeout(client.close()).await
+        }
+    );
+    closed.unwrap();
+    let () = ended;
+    assert!(with_timeout(held.ack()).await.is_err());
+    assert!(with_timeout(queue.put("late").send()).await.is_err());
+    assert!(
+        with_timeout(queue.put("late").in_background())
+            .await
+            .is_ok()
+    );
+    assert!(with_timeout(queue.flush()).await.is_err());
+    let queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    assert_eq!(drain(&mut queue.consume(), 1).await, ["held"]);
+    drop(queue);
+    until_left(&fixture, &other, 0).await;
+}

@@ -1,0 +1,542 @@
+//! `InterProcessSemaphoreV2` and `SharedCount`: as many leases as there are, whatever is dropped, cut or changed. What a semaphore with
+//! one lease has in common with locks is in `one_at_a_time`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use testkit::cancel::drop_after;
+use testkit::proxy::{Direction, RequestFate};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use zk_client::{Client, OpCode, Outcome};
+use zk_recipes::{
+    ErrorKind, Guard, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LossReason, Participant,
+    SharedCount,
+};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("semaphore-{test}")).await
+}
+
+fn semaphore(fixture: &RecipeFixture, client: &Client, leases: u32) -> InterProcessSemaphoreV2 {
+    InterProcessSemaphoreV2::new(client, &fixture.path, leases).unwrap()
+}
+
+async fn names(client: &Client, path: &str) -> Vec<String> {
+    match client.get_children(path).await {
+        Ok(children) => children.names,
+        Err(error) if error.is_no_node() => Vec::new(),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+async fn until_clean(fixture: &RecipeFixture, client: &Client) {
+    eventually("no nodes and no watches", WAIT_TIMEOUT, async || {
+        let mut nodes = 0;
+        for below in ["locks", "leases"] {
+            nodes += names(client, &format!("{}/{below}", fixture.path))
+                .await
+                .len();
+        }
+        (nodes == 0 && fixture.watches().await == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn nodes_are_those_of_curator() {
+    let fixture = fixture("wire").await;
+    let client = fixture.client().await;
+    let lease = with_timeout(semaphore(&fixture, &client, 2).acquire())
+        .await
+        .unwrap();
+    let path = lease.path();
+    assert_eq!(
+        path.parent().unwrap().as_str(),
+        format!("{}/leases", fixture.path)
+    );
+    let name = zk_client::protected::normalize(path.name().unwrap());
+    assert_eq!(name, "lease-0000000000");
+    let node = client.get_data(path).await.unwrap();
+    assert_eq!(node.data, client.default_data());
+    assert_eq!(
+        names(&client, &format!("{}/locks", fixture.path)).await,
+        [""; 0]
+    );
+    lease.release().await.unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+#[tokio::test]
+async fn there_are_as_many_leases_as_were_agreed_on() {
+    let fixture = fixture("count").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let semaphore = semaphore(&fixture, &client, 3);
+    let two = with_timeout(semaphore.acquire_many(2)).await.unwrap();
+    let one = with_timeout(self::semaphore(&fixture, &other, 3).acquire())
+        .await
+        .unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    let waited = semaphore.acquire_many_timeout(2, Duration::from_millis(50));
+    assert!(with_timeout(waited).await.unwrap().is_none());
+    let holds = async || {
+        let participants = semaphore.participants().await.unwrap();
+        participants
+            .iter()
+            .map(Participant::is_holder)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(holds().await, [true; 3]);
+
+    // One is returned, and two are wanted: the first in the queue keeps the one that it has got.
+    let both = tokio::spawn({
+        let semaphore = semaphore.clone();
+        async move { semaphore.acquire_many(2).await }
+    });
+    eventually("somebody waits", WAIT_TIMEOUT, async || {
+        (holds().await == [true, true, true, false]).then_some(())
+    })
+    .await;
+    one.release().await.unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    assert!(!both.is_finished());
+    two.release().await.unwrap();
+    let both = with_timeout(both).await.unwrap().unwrap();
+    assert!(both.is_held());
+    both.verify().await.unwrap();
+    both.fenced_multi().commit().await.unwrap();
+    both.release().await.unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+#[tokio::test]
+async fn what_can_never_be_had_is_refused() {
+    let fixture = fixture("never").await;
+    let client = fixture.client().await;
+    let semaphore = semaphore(&fixture, &client, 2);
+    for asked in [0, 3] {
+        let error = semaphore.acquire_many(asked).await.unwrap_err();
+        let expected = ErrorKind::InvalidLeaseCount {
+            requested: asked,
+            max_leases: 2,
+        };
+        assert_eq!(format!("{:?}", error.kind()), format!("{expected:?}"));
+    }
+}
+
+/// Several leases are lost with the first of them.
+#[tokio::test]
+async fn a_guard_of_several_leases_is_lost_with_one() {
+    let fixture = fixture("one-lost").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let leases = with_timeout(semaphore(&fixture, &client, 3).acquire_many(3))
+        .await
+        .unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    let participants = semaphore(&fixture, &other, 3).participants().await.unwrap();
+    let work = leases.run(std::future::pending::<()>());
+    let steal = async { other.delete(&participants[0].path).await.unwrap() };
+    let (stopped, ()) = with_timeout(async { tokio::join!(work, steal) }).await;
+    assert!(stopped.unwrap_err().is_lost());
+    assert!(leases.release().await.unwrap_err().is_lost());
+    until_clean(&fixture, &other).await;
+}
+
+/// CURATOR-75: the number is raised while somebody waits. It is lowered while leases are out: nobody loses one.
+#[tokio::test]
+async fn curator_75_the_number_of_leases_changes_while_they_are_out() {
+    let fixture = fixture("shared").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let limit = SharedCount::new(&client, format!("{}/limit", fixture.path), 1).unwrap();
+    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, &limit).unwrap();
+    let first = with_timeout(semaphore.acquire()).await.unwrap();
+    let waiting = tokio::spawn({
+        let semaphore = semaphore.clone();
+        async move { semaphore.acquire().await }
+    });
+    eventually("somebody waits", WAIT_TIMEOUT, async || {
+        (semaphore.participants().await.unwrap().len() == 2).then_some(())
+    })
+    .await;
+    assert!(!waiting.is_finished());
+    let elsewhere = SharedCount::new(&other, limit.path(), 7).unwrap();
+    elsewhere.set(2).await.unwrap();
+    let second = with_timeout(waiting).await.unwrap().unwrap();
+
+    elsewhere.set(1).await.unwrap();
+    assert!(first.is_held() && second.is_held());
+    first.release().await.unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    second.release().await.unwrap();
+    let again = with_timeout(semaphore.try_acquire()).await.unwrap();
+    again.expect("free").release().await.unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+/// The semaphore follows the number also when nobody else has the `SharedCount` any more.
+#[tokio::test]
+async fn a_number_of_leases_below_one_lets_nobody_in() {
+    let fixture = fixture("none").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let path = format!("{}/limit", fixture.path);
+    let limit = SharedCount::new(&other, &path, 0).unwrap();
+    let count = SharedCount::new(&client, &path, 7).unwrap();
+    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, &count).unwrap();
+    drop(count);
+    for none in [0, -1] {
+        limit.set(none).await.unwrap();
+        assert!(semaphore.try_acquire().await.unwrap().is_none());
+    }
+    let waiting = tokio::spawn({
+        let semaphore = semaphore.clone();
+        async move { semaphore.acquire().await }
+    });
+    eventually("somebody waits", WAIT_TIMEOUT, async || {
+        (semaphore.participants().await.unwrap().len() == 1).then_some(())
+    })
+    .await;
+    assert!(!waiting.is_finished());
+    limit.set(1).await.unwrap();
+    with_timeout(waiting)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+#[tokio::test]
+async fn each_client_goes_by_the_number_of_leases_that_it_was_given() {
+    let fixture = fixture("disagree").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let (one, three) = (
+        semaphore(&fixture, &client, 1),
+        semaphore(&fixture, &other, 3),
+    );
+    let first = with_timeout(one.acquire()).await.unwrap();
+    let more = with_timeout(three.acquire_many(2)).await.unwrap();
+    assert!(first.is_held() && more.is_held());
+    first.release().await.unwrap();
+    assert!(one.try_acquire().await.unwrap().is_none());
+    more.release().await.unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+/// CURATOR-315, CURATOR-335, CURATOR-462: dropped at any await point, it leaves no lease.
+#[tokio::test]
+async fn curator_462_an_acquire_dropped_at_any_await_point_leaves_no_lease() {
+    let fixture = fixture("cancel").await;
+    let client = fixture.client().await;
+    let watcher = fixture.client().await;
+    for polls in 1.. {
+        let semaphore = semaphore(&fixture, &client, 3);
+        let done = with_timeout(drop_after(semaphore.acquire_many(2), polls)).await;
+        let finished = done.is_some();
+        drop(done);
+        until_clean(&fixture, &watcher).await;
+        if finished {
+            assert!(polls > 4, "nothing was swept");
+            break;
+        }
+    }
+}
+
+/// R12: the leases of a session that ends go to those who wait, and to no more of them than there are leases.
+#[tokio::test]
+async fn fs_r12_leases_of_an_ended_session_go_to_those_who_wait() {
+    let fixture = fixture("ended").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let lost = with_timeout(semaphore(&fixture, &client, 2).acquire_many(2))
+        .await
+        .unwrap();
+    let semaphore = semaphore(&fixture, &other, 2);
+    let mut waiting = Vec::new();
+    for place in 1..=3 {
+        let semaphore = semaphore.clone();
+        waiting.push(tokio::spawn(async move { semaphore.acquire().await }));
+        eventually("a place in the queue", WAIT_TIMEOUT, async || {
+            let locks = names(&other, &format!("{}/locks", fixture.path)).await;
+            (locks.len() == place).then_some(())
+        })
+        .await;
+    }
+    fixture.kill_session(&client).await;
+    let mut waiting = waiting.into_iter();
+    let mut held = Vec::new();
+    for waiting in waiting.by_ref().take(2) {
+        held.push(with_timeout(waiting).await.unwrap().unwrap());
+    }
+    assert!(
+        with_timeout(lost.lost()).await != LossReason::ClientClosed
+            && held.iter().all(Guard::is_held)
+    );
+    let last = waiting.next().unwrap();
+    assert!(semaphore.try_acquire().await.unwrap().is_none() && !last.is_finished());
+    drop(held);
+    with_timeout(last)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    until_clean(&fixture, &other).await;
+}
+
+#[tokio::test]
+async fn fs_r7_one_release_wakes_one_of_two_hundred() {
+    super::one_at_a_time::fs_r7_one_release_wakes_one_of_two_hundred::<InterProcessSemaphoreV2>()
+        .await;
+}
+
+/// The session ends between the lock and the lease: the lease is not taken in the next one without a turn.
+#[tokio::test]
+async fn a_lease_is_not_taken_with_the_turn_of_another_session() {
+    let fixture = fixture("expired").await;
+    let watcher = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let semaphore = semaphore(&fixture, &client, 1);
+    with_timeout(semaphore.acquire())
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    // The second create is that of the lease. The client comes back when its session is over.
+    proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Withheld);
+    proxy.refuse(true);
+    let acquiring = tokio::spawn({
+        let semaphore = semaphore.clone();
+        async move { semaphore.acquire().await }
+    });
+    eventually("the turn", WAIT_TIMEOUT, async || {
+        let locks = names(&watcher, &format!("{}/locks", fixture.path)).await;
+        (!locks.is_empty()).then_some(())
+    })
+    .await;
+    fixture.kill_session(&client).await;
+    proxy.refuse(false);
+    let lease = with_timeout(acquiring).await.unwrap().unwrap();
+    assert_eq!(lease.session_id(), client.session_id());
+    lease.verify().await.unwrap();
+    lease.release().await.unwrap();
+    until_clean(&fixture, &watcher).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_schedules_never_give_more_leases_than_there_are() {
+    const LEASES: usize = 3;
+    let fixture = fixture("random").await;
+    let watcher = fixture.client().await;
+    let seed = testkit::seed();
+    let (taken, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let mut tasks = Vec::new();
+    for number in 0..6u64 {
+        let semaphore = semaphore(&fixture, &fixture.client().await, 3);
+        let (taken, most) = (Arc::clone(&taken), Arc::clone(&most));
+        tasks.push(tokio::spawn(async move {
+            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            for _ in 0..20 {
+                let wanted = random.usize(1..=LEASES);
+                let count = u32::try_from(wanted).unwrap();
+                let leases = match random.u8(..4) {
+                    0 => drop_after(semaphore.acquire_many(count), random.usize(1..16))
+                        .await
+                        .transpose()
+                        .unwrap(),
+                    1 => {
+                        let limit = Duration::from_micros(random.u64(..20_000));
+                        semaphore.acquire_many_timeout(count, limit).await.unwrap()
+                    }
+                    _ => Some(semaphore.acquire_many(count).await.unwrap()),
+                };
+                let Some(leases) = leases else { continue };
+                let out = taken.fetch_add(wanted, Ordering::SeqCst) + wanted;
+                assert!(out <= LEASES, "{out} leases; seed {seed}");
+                most.fetch_max(out, Ordering::SeqCst);
+                for _ in 0..random.u8(..4) {
+                    tokio::task::yield_now().await;
+                }
+                taken.fetch_sub(wanted, Ordering::SeqCst);
+                if random.bool() {
+                    drop(leases);
+                } else {
+                    leases.release().await.unwrap();
+                }
+            }
+        }));
+    }
+    for task in tasks {
+        let done = tokio::time::timeout(WAIT_TIMEOUT * 4, task).await;
+        done.expect("no deadlock").unwrap();
+    }
+    assert_eq!(most.load(Ordering::SeqCst), LEASES);
+    until_clean(&fixture, &watcher).await;
+}
+
+/// Curator's own example: 42 is `0000002a`, and -5 is `fffffffb`.
+#[tokio::test]
+async fn a_count_has_curators_bytes() {
+    let fixture = fixture("bytes").await;
+    let client = fixture.client().await;
+    let count = SharedCount::new(&client, format!("{}/count", fixture.path), 42).unwrap();
+    assert_eq!(count.get().await.unwrap().value, 42);
+    let bytes = async || client.get_data(count.path()).await.unwrap().data;
+    assert_eq!(bytes().await, [0, 0, 0, 0x2a][..]);
+    count.set(-5).await.unwrap();
+    assert_eq!(bytes().await, [0xff, 0xff, 0xff, 0xfb][..]);
+    client.set_data(count.path(), "no").await.unwrap();
+    let error = count.get().await.unwrap_err();
+    assert!(
+        matches!(
+            error.kind(),
+            ErrorKind::InvalidCounter {
+                bytes: 2,
+                needed: 4
+            }
+        ),
+        "{error}"
+    );
+}
+
+/// R18: the reply is lost. What sets a number may be done twice and is; what replaces a number says that it does not know.
+#[tokio::test]
+async fn fs_r18_a_count_whose_reply_is_lost_is_not_set_twice() {
+    let fixture = fixture("lost-reply").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let count = SharedCount::new(&client, format!("{}/count", fixture.path), 0).unwrap();
+    for round in 0..5 {
+        let seen = count.get().await.unwrap();
+        assert_eq!(seen.value, round);
+        proxy.drop_next_reply(OpCode::SET_DATA, true);
+        let error = with_timeout(count.try_set(seen, round + 1))
+            .await
+            .unwrap_err();
+        assert_eq!(error.client_error().unwrap().outcome(), Outcome::Unknown);
+        // It happened, and another one with what was seen before does not.
+        assert!(count.try_set(seen, 99).await.unwrap().is_none());
+    }
+    assert_eq!(count.get().await.unwrap().value, 5);
+}
+
+/// CURATOR-311, CURATOR-329: followers see what is stored and not the seed, and what changed while they were cut off.
+#[tokio::test]
+async fn curator_311_a_count_is_followed_through_lost_connections_and_sessions() {
+    let fixture = fixture("follow").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = format!("{}/count", fixture.path);
+    let theirs = SharedCount::new(&other, &path, 1).unwrap();
+    theirs.set(3).await.unwrap();
+    let ours = SharedCount::new(&client, &path, 99).unwrap();
+    let mut changes = ours.changes();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 3);
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    theirs.set(4).await.unwrap();
+    proxy.refuse(false);
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 4);
+    fixture.kill_session(&client).await;
+    theirs.set(5).await.unwrap();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 5);
+    // Deleted, it is made again by whoever follows it.
+    other.delete(&path).await.unwrap();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 99);
+    client.close().await.unwrap();
+    assert!(
+        with_timeout(changes.next())
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_closed()
+    );
+    assert!(changes.next().await.is_none());
+}
+
+#[tokio::test]
+async fn a_count_that_is_followed_has_one_watch_and_then_none() {
+    let fixture = fixture("followed").await;
+    let client = fixture.client().await;
+    let count = SharedCount::new(&client, format!("{}/count", fixture.path), 0).unwrap();
+    let mut changes = count.changes();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 0);
+    for value in 1..200 {
+        let (next, set) =
+            with_timeout(async { tokio::join!(changes.next(), count.set(value)) }).await;
+        set.unwrap();
+        assert_eq!(next.unwrap().unwrap(), value);
+        assert!(fixture.watches().await <= 1);
+    }
+    drop(changes);
+    until_clean(&fixture, &client).await;
+}
+
+#[tokio::test]
+async fn a_semaphore_mutex_and_a_semaphore_with_one_lease_are_the_same_lock() {
+    let fixture = fixture("mutex").await;
+    let client = fixture.client().await;
+    let mutex = InterProcessSemaphoreMutex::new(&client, &fixture.path).unwrap();
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    assert!(
+        semaphore(&fixture, &client, 1)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    // Whoever has the guard may let go.
+    tokio::spawn(guard.release()).await.unwrap().unwrap();
+    until_clean(&fixture, &client).await;
+}
+
+/// The number becomes smaller, and then a lease is returned. Whoever waits hears of both at once.
+#[tokio::test]
+async fn a_returned_lease_is_not_given_out_by_a_number_of_before() {
+    let fixture = fixture("smaller").await;
+    let other = fixture.client().await;
+    let limit = SharedCount::new(&other, format!("{}-limit", fixture.path), 3).unwrap();
+    let theirs = InterProcessSemaphoreV2::new(&other, &fixture.path, &limit).unwrap();
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    for round in 0..10 {
+        limit.set(3).await.unwrap();
+        let one = with_timeout(theirs.acquire()).await.unwrap();
+        let two = with_timeout(theirs.acquire_many(2)).await.unwrap();
+        let ours = SharedCount::new(&client, limit.path(), 3).unwrap();
+        let ours = InterProcessSemaphoreV2::new(&client, &fixture.path, &ours).unwrap();
+        let waiting = tokio::spawn(async move { ours.acquire().await });
+        eventually("the last watch", WAIT_TIMEOUT, async || {
+            let leases = names(&other, &format!("{}/leases", fixture.path)).await;
+            (leases.len() == 4 && fixture.watches().await == 5).then_some(())
+        })
+        .await;
+        proxy.stall(Direction::ToClient, true);
+        limit.set(1).await.unwrap();
+        one.release().await.unwrap();
+        let asked = proxy.requests().len();
+        proxy.stall(Direction::ToClient, false);
+        eventually("both were read again", WAIT_TIMEOUT, async || {
+            (proxy.requests().len() >= asked + 2).then_some(())
+        })
+        .await;
+        client.sync("/").await.unwrap();
+        let leases = theirs.participants().await.unwrap();
+        assert!(!waiting.is_finished(), "round {round}: {leases:?}");
+        two.release().await.unwrap();
+        with_timeout(waiting)
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+    }
+}

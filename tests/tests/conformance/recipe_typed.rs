@@ -1,0 +1,515 @@
+//! Values of a program's own types: `Node`, and `Configuration`, whose nodes change together or not at all.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use testkit::cancel::{drop_at, drop_points};
+use testkit::proxy::RequestFate;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode};
+use zk_recipes::{Configuration, ConfigurationChanges, Error, ErrorKind, Node};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("typed-{test}")).await
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Range {
+    from: i64,
+    to: i64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    names: BTreeMap<String, u32>,
+}
+
+fn range(from: i64, to: i64) -> Range {
+    let names = BTreeMap::new();
+    Range { from, to, names }
+}
+
+fn is_bad_value(error: &Error, path: &str) -> bool {
+    matches!(error.kind(), ErrorKind::Deserialize(_)) && error.path() == path
+}
+
+/// CURATOR-606, R18: several clients, whose replies get lost now and then, change one value. Each change rests on the one before, so none is lost, and
+/// none is made twice.
+#[tokio::test]
+async fn curator_606_an_update_rests_on_what_it_was_given() {
+    const CLIENTS: i64 = 3;
+    const UPDATES: i64 = 20;
+    let fixture = fixture("update").await;
+    let mut updating = Vec::new();
+    for _ in 0..CLIENTS {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let node = Node::<Range>::new(&client, &fixture.path).unwrap();
+        updating.push(tokio::spawn(async move {
+            let mut seen = Vec::new();
+            for round in 0..UPDATES {
+                if round % 5 == 0 {
+                    proxy.drop_next_reply(OpCode::MULTI, true);
+                }
+                let next = |now: Option<Range>| {
+                    let mut now = now.unwrap_or_default();
+                    now.from += 1;
+                    Some(now)
+                };
+                let now = with_timeout(node.try_update(next)).await.unwrap().unwrap();
+                seen.push(now.from);
+            }
+            seen
+        }));
+    }
+    let mut seen = Vec::new();
+    for updates in updating {
+        seen.extend(updates.await.unwrap());
+    }
+    seen.sort_unstable();
+    assert_eq!(seen, (1..=CLIENTS * UPDATES).collect::<Vec<_>>());
+}
+
+/// CURATOR-609: what the node holds does not matter. Others have receipts below it, and go on.
+#[tokio::test]
+async fn curator_609_a_node_is_deleted_whatever_it_holds() {
+    let fixture = fixture("delete").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = format!("{}/value", fixture.path);
+    let node = Node::<Range>::new(&client, &path).unwrap();
+    assert!(!node.delete().await.unwrap());
+    assert!(node.initialize(&range(1, 2)).await.unwrap());
+    assert!(!node.initialize(&range(3, 4)).await.unwrap());
+    let other = fixture.client().await;
+    let theirs = Node::<Range>::new(&other, &path).unwrap();
+    let wider = |range: &mut Range| range.to += 1;
+    assert_eq!(
+        with_timeout(theirs.update(wider)).await.unwrap(),
+        Some(range(1, 3))
+    );
+    other.set_data(&path, "no range").await.unwrap();
+    client.sync(&path).await.unwrap();
+    for error in [
+        node.get().await.unwrap_err(),
+        with_timeout(node.update(wider)).await.unwrap_err(),
+    ] {
+        assert!(is_bad_value(&error, &path), "{error}");
+    }
+
+    // The answer is lost, and somebody makes the node anew before the request could be repeated.
+    proxy.refuse(true);
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    let deleting = tokio::spawn({
+        let node = node.clone();
+        async move { node.delete().await }
+    });
+    eventually("the node is gone", WAIT_TIMEOUT, async || {
+        let is_gone = synced_stat(&other, &path).await.is_none();
+        (is_gone && proxy.open() == 0).then_some(())
+    })
+    .await;
+    with_timeout(theirs.set(&range(5, 6))).await.unwrap();
+    proxy.refuse(false);
+    assert!(with_timeout(deleting).await.unwrap().unwrap());
+    client.sync(&path).await.unwrap();
+    assert_eq!(node.get().await.unwrap(), Some(range(5, 6)));
+
+    // What is no receipt is not deleted with it.
+    other.create(format!("{path}/child"), "").await.unwrap();
+    let error = with_timeout(node.delete()).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NOT_EMPTY), "{error}");
+}
+
+/// R16: also what was written behind a lost connection.
+#[tokio::test]
+async fn fs_r16_a_node_is_followed() {
+    let fixture = fixture("node-changes").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let other = fixture.client().await;
+    let node = Node::<Range>::new(&client, &fixture.path).unwrap();
+    let theirs = Node::<Range>::new(&other, &fixture.path).unwrap();
+    let mut changes = node.changes();
+    let mut next = async || with_timeout(changes.next()).await.unwrap();
+    assert_eq!(next().await.unwrap(), None);
+    theirs.set(&range(1, 2)).await.unwrap();
+    assert_eq!(next().await.unwrap(), Some(range(1, 2)));
+    other.set_data(&fixture.path, "").await.unwrap();
+    let error = next().await.unwrap_err();
+    assert!(is_bad_value(&error, &fixture.path), "{error}");
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    theirs.set(&range(3, 4)).await.unwrap();
+    proxy.refuse(false);
+    assert_eq!(next().await.unwrap(), Some(range(3, 4)));
+    theirs.delete().await.unwrap();
+    assert_eq!(next().await.unwrap(), None);
+    client.close().await.unwrap();
+    assert!(next().await.unwrap_err().is_closed());
+    assert!(with_timeout(changes.next()).await.is_none());
+}
+
+async fn next<T: Debug + Send + Sync>(
+    changes: &mut ConfigurationChanges<T>,
+) -> Result<Arc<T>, Error> {
+    with_timeout(changes.next()).await.unwrap()
+}
+
+/// Reads until there is such a value.
+async fn until(changes: &mut ConfigurationChanges<Range>, wanted: &Range) {
+    while *next(changes).await.unwrap() != *wanted {}
+}
+
+/// CURATOR-675: whoever waits for a value is told why there is none.
+#[tokio::test]
+async fn curator_675_the_last_good_value_stays_and_the_bad_one_is_named() {
+    let fixture = fixture("bad-value").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let path = format!("{}/config", fixture.path);
+    let config = Configuration::<Range>::start(&client, &path).unwrap();
+    let error = with_timeout(config.fetch_latest()).await.unwrap_err();
+    assert!(is_bad_value(&error, &path), "{error}");
+    assert!(config.get().is_none());
+    let error = with_timeout(config.update(|_| ())).await.unwrap_err();
+    assert!(is_bad_value(&error, &path), "{error}");
+    let mut changes = config.changes();
+    assert!(next(&mut changes).await.is_err());
+
+    assert!(with_timeout(config.initialize(&range(1, 5))).await.unwrap());
+    assert!(!with_timeout(config.initialize(&range(2, 5))).await.unwrap());
+    assert_eq!(*next(&mut changes).await.unwrap(), range(1, 5));
+    assert_eq!(
+        *with_timeout(config.fetch_latest()).await.unwrap(),
+        range(1, 5)
+    );
+
+    let to = format!("{path}/to");
+    other.set_data(&to, "many").await.unwrap();
+    let error = next(&mut changes).await.unwrap_err();
+    assert!(is_bad_value(&error, &to), "{error}");
+    assert!(is_bad_value(&config.last_error().unwrap(), &to));
+    assert_eq!(*config.get().unwrap(), range(1, 5));
+    let error = with_timeout(config.fetch_latest()).await.unwrap_err();
+    assert!(is_bad_value(&error, &to), "{error}");
+    let error = with_timeout(config.update(|range| range.to = 7))
+        .await
+        .unwrap_err();
+    assert!(is_bad_value(&error, &to), "{error}");
+
+    let mended = Node::<i64>::new(&other, &to).unwrap();
+    with_timeout(mended.set(&9)).await.unwrap();
+    assert_eq!(*next(&mut changes).await.unwrap(), range(1, 9));
+    assert!(config.last_error().is_none() && config.state().is_live());
+
+    // A key that this version of the program does not know.
+    other.create(format!("{path}/newer"), "x").await.unwrap();
+    // Its node has the receipt of a client that is still there.
+    let now = with_timeout(config.update(|range| {
+        range.to = 10;
+        range.names.insert("a".to_owned(), 1);
+    }));
+    assert_eq!(now.await.unwrap().to, 10);
+    other.sync(&path).await.unwrap();
+    let names = other.get_data(format!("{path}/names")).await.unwrap();
+    assert_eq!(names.data, r#"{"a":1}"#);
+    with_timeout(config.update(|range| range.names.clear()))
+        .await
+        .unwrap();
+    assert!(synced_stat(&other, format!("{path}/names")).await.is_none());
+    assert!(synced_stat(&other, format!("{path}/newer")).await.is_some());
+}
+
+/// R16, R18: two keys are written in one transaction each time, by clients whose connections and replies get lost. Nobody is ever told of a half, and
+/// each change is made once.
+#[tokio::test]
+async fn fs_r18_keys_change_together_and_once() {
+    const CLIENTS: i64 = 3;
+    const UPDATES: i64 = 12;
+    let fixture = fixture("together").await;
+    let client = fixture.client().await;
+    let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+    assert!(with_timeout(config.initialize(&range(0, 0))).await.unwrap());
+    let mut following = Vec::new();
+    for _ in 0..CLIENTS {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+        let (follower, proxy) = (config.clone(), Arc::new(proxy));
+        let network = Arc::clone(&proxy);
+        following.push(tokio::spawn(async move {
+            let (mut changes, mut last) = (follower.changes(), 0);
+            while last < CLIENTS * UPDATES {
+                let now = next(&mut changes).await.unwrap();
+                assert!(
+                    now.from == -now.to && now.to >= last,
+                    "{now:?} after {last}"
+                );
+                last = now.to;
+            }
+            drop(network);
+        }));
+        following.push(tokio::spawn(async move {
+            for round in 0..UPDATES {
+                match round % 4 {
+                    0 => proxy.drop_next_reply(OpCode::MULTI, true),
+                    2 => proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld),
+                    _ => {}
+                }
+                let update = config.update(|range| {
+                    assert_eq!(range.from, -range.to);
+                    (range.from, range.to) = (range.from - 1, range.to + 1);
+                });
+                with_timeout(update).await.unwrap();
+            }
+        }));
+    }
+    for task in following {
+        with_timeout(task).await.unwrap();
+    }
+    let read = async |key: &str| {
+        let key = format!("{}/{key}", fixture.path);
+        client.sync(&key).await.unwrap();
+        client.get_data(&key).await.unwrap().data
+    };
+    assert_eq!(read("from").await, "-36");
+    assert_eq!(read("to").await, "36");
+}
+
+/// So many keys that they are read one part after the other, while the next transaction writes them all again.
+#[tokio::test]
+async fn no_half_of_a_transaction_is_told() {
+    const KEYS: u16 = 150;
+    const LAST: u32 = 100;
+    let fixture = fixture("halves").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let config = Configuration::<BTreeMap<u16, u32>>::start(&client, &fixture.path).unwrap();
+    let first = (0..KEYS).map(|key| (key, 0)).collect();
+    assert!(with_timeout(config.initialize(&first)).await.unwrap());
+    let writing = tokio::spawn({
+        let path = fixture.path.clone();
+        async move {
+            other.sync(&path).await.unwrap();
+            for value in 1..=LAST {
+                let mut multi = other.multi();
+                for key in 0..KEYS {
+                    multi.set_data(format!("{path}/{key}"), value.to_string());
+                }
+                multi.commit().await.unwrap();
+            }
+        }
+    });
+    let mut last = 0;
+    while last < LAST {
+        let now = with_timeout(config.fetch_latest()).await.unwrap();
+        last = now[&0];
+        assert!(now.values().all(|value| *value == last), "{now:?}");
+    }
+    with_timeout(writing).await.unwrap();
+}
+
+/// Each of two clients looks at the key that the other one writes. If both changes were made, the range would end before it begins.
+#[tokio::test]
+async fn a_change_rests_on_all_that_was_read() {
+    let fixture = fixture("skew").await;
+    for round in 0..10 {
+        let path = format!("{}/{round}", fixture.path);
+        let (one, other) = (fixture.client().await, fixture.client().await);
+        let one = Configuration::<Range>::start(&one, &path).unwrap();
+        let other = Configuration::<Range>::start(&other, &path).unwrap();
+        assert!(with_timeout(one.initialize(&range(0, 10))).await.unwrap());
+        let (up, down) = tokio::join!(
+            with_timeout(one.update(|range| range.from = range.from.max(range.to - 1))),
+            with_timeout(other.update(|range| range.to = range.to.min(range.from + 1))),
+        );
+        let last = [up.unwrap(), down.unwrap()];
+        assert!(last.iter().all(|range| range.from <= range.to), "{last:?}");
+        let now = with_timeout(one.update(|_| ())).await.unwrap();
+        assert!(last.contains(&now) && now.to == now.from + 1, "{now:?}");
+    }
+}
+
+/// R4, R17: changes behind the end of a session are told in the next one.
+#[tokio::test]
+async fn fs_r17_a_configuration_outlives_its_session() {
+    let fixture = fixture("session").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+    assert!(with_timeout(config.initialize(&range(1, 2))).await.unwrap());
+    with_timeout(config.fetch_latest()).await.unwrap();
+    let mut changes = config.changes();
+    until(&mut changes, &range(1, 2)).await;
+    fixture.kill_session(&client).await;
+    let to = Node::<i64>::new(&other, format!("{}/to", fixture.path)).unwrap();
+    with_timeout(to.set(&3)).await.unwrap();
+    until(&mut changes, &range(1, 3)).await;
+    let now = with_timeout(config.update(|range| range.from = 0))
+        .await
+        .unwrap();
+    assert_eq!(now, range(0, 3));
+    until(&mut changes, &now).await;
+    client.close().await.unwrap();
+    assert!(next(&mut changes).await.unwrap_err().is_closed());
+    assert!(with_timeout(changes.next()).await.is_none());
+    assert_eq!(*config.get().unwrap(), now);
+    let error = with_timeout(config.update(|_| ())).await.unwrap_err();
+    assert!(error.is_closed(), "{error}");
+}
+
+/// Also while it is used: no watch and no receipt is left behind.
+#[tokio::test]
+async fn a_configuration_that_is_dropped_leaves_nothing() {
+    let fixture = fixture("dropped").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+    assert!(with_timeout(config.initialize(&range(0, 0))).await.unwrap());
+    with_timeout(config.fetch_latest()).await.unwrap();
+    let mut changes = config.changes();
+    until(&mut changes, &range(0, 0)).await;
+    for when in drop_points(12) {
+        let _ = with_timeout(drop_at(config.update(|range| range.to += 1), when)).await;
+    }
+    drop(config);
+    while with_timeout(changes.next()).await.is_some() {}
+    fixture.wait_children(&other, 2).await;
+    eventually("no watches", WAIT_TIMEOUT, async || {
+        (fixture.watches().await == 0).then_some(())
+    })
+    .await;
+}
+
+/// A node that this client may not read is no key for it. It is told what is in its way, and does not try for ever.
+#[tokio::test]
+async fn what_cannot_be_seen_is_in_the_way_and_told() {
+    let fixture = fixture("hidden").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+    assert!(with_timeout(config.initialize(&range(1, 2))).await.unwrap());
+    other.add_auth("digest", "bob:secret").await.unwrap();
+    let names = format!("{}/names", fixture.path);
+    create_hidden(&other, &names).await;
+    let add = |range: &mut Range| range.names = [("a".to_owned(), 1)].into();
+    let error = with_timeout(config.update(add)).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS), "{error}");
+    assert!(error.to_string().contains(&names), "{error}");
+    other.delete(&names).await.unwrap();
+
+    other
+        .create(&names, "1")
+        .mode(CreateMode::Ephemeral)
+        .await
+        .unwrap();
+    let error = with_timeout(config.update(add)).await.unwrap_err();
+    let is_in_the_way = matches!(
+        error.kind(),
+        ErrorKind::NodeKindConflict { ephemeral: true }
+    );
+    assert!(is_in_the_way && error.path() == names, "{error}");
+}
+
+/// Nothing can be read until somebody permits it. That is told, and tried again.
+#[tokio::test]
+async fn a_refusal_is_told_until_it_is_over() {
+    let fixture = fixture("refused").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    other.add_auth("digest", "bob:secret").await.unwrap();
+    create_hidden(&other, &fixture.path).await;
+    client.sync(&fixture.path).await.unwrap();
+    let config = Configuration::<BTreeMap<String, u8>>::start(&client, &fixture.path).unwrap();
+    let mut changes = config.changes();
+    for error in [
+        next(&mut changes).await.unwrap_err(),
+        with_timeout(config.fetch_latest()).await.unwrap_err(),
+        config.last_error().unwrap(),
+    ] {
+        assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
+    }
+    let open = other.set_acl(&fixture.path, vec![Acl::open_unsafe()]);
+    open.await.unwrap();
+    while next(&mut changes).await.is_err() {}
+    assert!(config.last_error().is_none() && config.get().unwrap().is_empty());
+}
+
+async fn create_hidden(client: &Client, path: &str) {
+    client.sync(path).await.unwrap();
+    let create = client.create(path, "{}").acl(vec![Acl::creator_all()]);
+    create.await.unwrap();
+}
+
+/// GitHub 1246, GitHub 1256: keys of any depth are there with the first value, and in no other place.
+#[tokio::test]
+async fn github_1246_the_first_value_has_all_keys() {
+    let fixture = fixture("deep").await;
+    let client = fixture.client().await;
+    for (key, data) in [
+        ("ports/web/http", "80"),
+        ("ports/web/https", "443"),
+        ("ports/mail", r#"{"smtp": 25}"#),
+    ] {
+        let create = client.create(format!("{}/{key}", fixture.path), data);
+        create.with_parents().await.unwrap();
+    }
+    type Ports = BTreeMap<String, BTreeMap<String, u16>>;
+    let config = Configuration::<BTreeMap<String, Ports>>::start(&client, &fixture.path).unwrap();
+    let now = with_timeout(config.fetch_latest()).await.unwrap();
+    let expected = r#"{"ports": {"mail": {"smtp": 25}, "web": {"http": 80, "https": 443}}}"#;
+    assert_eq!(*now, serde_json::from_str(expected).unwrap());
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Pace {
+    seconds: f64,
+    #[serde(default, alias = "color")]
+    colour: String,
+}
+
+/// Once it was written nobody could change anything any more.
+#[tokio::test]
+async fn what_nobody_could_read_is_not_written() {
+    let fixture = fixture("unreadable").await;
+    let client = fixture.client().await;
+    let node = Node::<f64>::new(&client, format!("{}/node", fixture.path)).unwrap();
+    let config = Configuration::<Pace>::start(&client, format!("{}/all", fixture.path)).unwrap();
+    let pace = |seconds| Pace {
+        seconds,
+        colour: "red".into(),
+    };
+    let is_refused = |error: Error| {
+        let is_unwritable = matches!(error.kind(), ErrorKind::Serialize(_));
+        assert!(
+            is_unwritable && error.to_string().contains("nobody could read"),
+            "{error}"
+        );
+    };
+    for endless in [f64::INFINITY, f64::NAN] {
+        is_refused(with_timeout(node.set(&endless)).await.unwrap_err());
+        is_refused(
+            with_timeout(config.initialize(&pace(endless)))
+                .await
+                .unwrap_err(),
+        );
+    }
+    assert!(with_timeout(config.initialize(&pace(1.0))).await.unwrap());
+    is_refused(
+        with_timeout(config.update(|now| now.seconds = f64::INFINITY))
+            .await
+            .unwrap_err(),
+    );
+
+    // The key by its former name. With both there is no telling which one counts.
+    let keys = format!("{}/all", fixture.path);
+    client.delete(format!("{keys}/colour")).await.unwrap();
+    client
+        .create(format!("{keys}/color"), "\"blue\"")
+        .await
+        .unwrap();
+    assert_eq!(
+        with_timeout(config.fetch_latest()).await.unwrap().colour,
+        "blue"
+    );
+    is_refused(
+        with_timeout(config.update(|now| now.colour = "green".into()))
+            .await
+            .unwrap_err(),
+    );
+    let now = with_timeout(config.update(|now| now.seconds = 2.0))
+        .await
+        .unwrap();
+    assert_eq!((now.seconds, &*now.colour), (2.0, "blue"));
+}

@@ -1,0 +1,384 @@
+//! `SharedValue` and the numbers and values that many clients change at the same time: each change is made once, whatever is lost. Those of
+//! `SharedCount` are in `recipe_semaphore`.
+
+use std::num::{NonZeroU16, NonZeroU32};
+
+use testkit::cancel::{drop_at, drop_points};
+use testkit::options::Options;
+use testkit::proxy::{Direction, RequestFate};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::counter_overflow::set_version;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, connect};
+use tests::target::{Kind, Target};
+use zk_client::{Client, OpCode, Outcome};
+use zk_recipes::{
+    CachedAtomicInteger, CachedAtomicLong, DistributedAtomicInteger, DistributedAtomicLong,
+    DistributedAtomicValue, Error, ErrorKind, InterProcessMutex, SharedCount, SharedValue,
+};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("values-{test}")).await
+}
+
+fn long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLong {
+    DistributedAtomicLong::new(client, &fixture.path).unwrap()
+}
+
+/// The number with everything that was done before, also by clients of other members of an ensemble.
+async fn now(fixture: &RecipeFixture, client: &Client) -> i64 {
+    client.sync(&fixture.path).await.unwrap();
+    long(fixture, client).get().await.unwrap()
+}
+
+/// A node, and what is below it.
+async fn delete_all(client: &Client, path: &str) {
+    for name in client.get_children(path).await.unwrap().names {
+        Box::pin(delete_all(client, &format!("{path}/{name}"))).await;
+    }
+    client.delete(path).await.unwrap();
+}
+
+fn outcome(error: &Error) -> Option<Outcome> {
+    error.client_error().map(zk_client::Error::outcome)
+}
+
+/// CURATOR-329: the second one has another value to begin with, and sees what is stored.
+#[tokio::test]
+async fn curator_329_a_value_is_what_is_stored() {
+    let fixture = fixture("stored").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let first = SharedValue::new(&client, &fixture.path, "first").unwrap();
+    assert_eq!(first.get().await.unwrap().data, "first");
+    let second = SharedValue::new(&client, &fixture.path, "second").unwrap();
+    let seen = second.get().await.unwrap();
+    assert_eq!((&seen.data[..], seen.version), (&b"first"[..], 0));
+    let mut changes = second.changes();
+    assert_eq!(
+        with_timeout(changes.next()).await.unwrap().unwrap(),
+        "first"
+    );
+    first.set("").await.unwrap();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "");
+    assert_eq!(second.try_set(&seen, "late").await.unwrap(), None);
+
+    // Whoever does not hear whether it was set is told so.
+    let seen = first.get().await.unwrap();
+    proxy.drop_next_reply(OpCode::SET_DATA, true);
+    let error = with_timeout(first.try_set(&seen, "lost"))
+        .await
+        .unwrap_err();
+    assert_eq!(outcome(&error), Some(Outcome::Unknown), "{error}");
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "lost");
+}
+
+/// Curator's own examples: 5 is `0000000000000005`, and as an integer -5 is `fffffffb`. A missing or an empty node is zero, and more bytes than a
+/// number has are ignored.
+#[tokio::test]
+async fn numbers_have_curators_bytes() {
+    let fixture = fixture("bytes").await;
+    let client = fixture.client().await;
+    let long = long(&fixture, &client);
+    assert_eq!(long.get().await.unwrap(), 0);
+    assert_eq!(long.add(5).await.unwrap(), 5);
+    let bytes = async || client.get_data(&fixture.path).await.unwrap().data;
+    assert_eq!(bytes().await, [0, 0, 0, 0, 0, 0, 0, 5][..]);
+    long.set(-2).await.unwrap();
+    assert_eq!(bytes().await, (-2_i64).to_be_bytes()[..]);
+
+    let integer = DistributedAtomicInteger::new(&client, &fixture.path).unwrap();
+    client.set_data(&fixture.path, "").await.unwrap();
+    assert_eq!(integer.add(-5).await.unwrap(), -5);
+    assert_eq!(bytes().await, [0xff, 0xff, 0xff, 0xfb][..]);
+    let count = SharedCount::new(&client, &fixture.path, 0).unwrap();
+    assert_eq!(count.get().await.unwrap().value, -5);
+    let error = long.increment().await.unwrap_err();
+    let is_short = matches!(
+        error.kind(),
+        ErrorKind::InvalidCounter {
+            bytes: 4,
+            needed: 8
+        }
+    );
+    assert!(is_short, "{error}");
+    client
+        .set_data(&fixture.path, [0, 0, 0, 1, 9])
+        .await
+        .unwrap();
+    assert_eq!(integer.increment().await.unwrap(), 2);
+
+    integer.set(i32::MIN).await.unwrap();
+    let error = integer.decrement().await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::OutOfRange), "{error}");
+    assert_eq!(integer.get().await.unwrap(), i32::MIN);
+}
+
+#[tokio::test]
+async fn a_node_that_is_missing_is_made_and_may_be_deleted() {
+    let fixture = fixture("missing").await;
+    let client = fixture.client().await;
+    let path = format!("{}/a/b", fixture.path);
+    let value = DistributedAtomicValue::new(&client, &path).unwrap();
+    assert_eq!(value.get().await.unwrap(), None);
+    assert!(!value.compare_and_set("", "x").await.unwrap());
+    assert!(value.initialize("x").await.unwrap());
+    assert!(!value.initialize("y").await.unwrap());
+    assert!(!value.compare_and_set("y", "z").await.unwrap());
+    assert!(value.compare_and_set("x", "z").await.unwrap());
+    for _ in 0..3 {
+        delete_all(&client, &fixture.path).await;
+        value.set("set").await.unwrap();
+        delete_all(&client, &fixture.path).await;
+        let updated = value.try_update(|now| now.is_none().then_some("made"));
+        assert_eq!(updated.await.unwrap().as_deref(), Some(&b"made"[..]));
+    }
+    let error = value.set(vec![0; 1 << 20]).await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooLarge { .. }),
+        "{error}"
+    );
+    assert_eq!(value.get().await.unwrap().as_deref(), Some(&b"made"[..]));
+}
+
+/// R18: whether the request or its answer is lost, it is added once, and the sum is that of this very add.
+#[tokio::test]
+async fn fs_r18_no_lost_reply_adds_twice() {
+    let fixture = fixture("lost-reply").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let number = long(&fixture, &client);
+    for sum in 1..=12 {
+        let reach = [RequestFate::Delivered, RequestFate::Withheld][sum % 2];
+        proxy.disconnect_at_request(OpCode::MULTI, 1, reach);
+        let sum = i64::try_from(sum).unwrap();
+        assert_eq!(
+            with_timeout(number.increment()).await.unwrap(),
+            sum,
+            "{reach:?}"
+        );
+    }
+    assert_eq!(now(&fixture, &client).await, 12);
+}
+
+/// Several clients, whose replies get lost now and then: each sum is returned once, so nothing is added twice and nothing is lost.
+#[tokio::test]
+async fn fs_r18_clients_that_lose_replies_add_together() {
+    const CLIENTS: i64 = 3;
+    const ADDS: i64 = 40;
+    let fixture = fixture("together").await;
+    let mut adding = Vec::new();
+    for _ in 0..CLIENTS {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let number = long(&fixture, &client);
+        adding.push(tokio::spawn(async move {
+            let mut sums = Vec::new();
+            for round in 0..ADDS {
+                if round % 5 == 0 {
+                    proxy.drop_next_reply(OpCode::MULTI, true);
+                }
+                sums.push(with_timeout(number.increment()).await.unwrap());
+            }
+            sums
+        }));
+    }
+    let mut sums = Vec::new();
+    for adds in adding {
+        sums.extend(adds.await.unwrap());
+    }
+    sums.sort_unstable();
+    assert_eq!(sums, (1..=CLIENTS * ADDS).collect::<Vec<_>>());
+}
+
+/// The session ends before the answer could be looked up. What was not done is done then, and what may have been done is an error that says so.
+#[tokio::test]
+async fn fs_r18_an_add_whose_session_ends_is_in_doubt_or_done() {
+    let fixture = fixture("session-ends").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let number = long(&fixture, &client);
+    number.set(0).await.unwrap();
+    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+        let before = now(&fixture, &other).await;
+        proxy.refuse(true);
+        proxy.disconnect_at_request(OpCode::MULTI, 1, reach);
+        let adding = tokio::spawn({
+            let number = number.clone();
+            async move { number.increment().await }
+        });
+        let arrived = before + i64::from(reach == RequestFate::Delivered);
+        eventually("the connection is cut", WAIT_TIMEOUT, async || {
+            (proxy.open() == 0 && now(&fixture, &other).await == arrived).then_some(())
+        })
+        .await;
+        fixture.kill_session(&client).await;
+        proxy.refuse(false);
+        let added = with_timeout(adding).await.unwrap();
+        assert_eq!(now(&fixture, &other).await, before + 1);
+        match reach {
+            RequestFate::Withheld => assert_eq!(added.unwrap(), before + 1),
+            RequestFate::Delivered => {
+                let error = added.unwrap_err();
+                assert_eq!(outcome(&error), Some(Outcome::Unknown), "{error}");
+            }
+        }
+    }
+}
+
+/// An add that is dropped is done or not, holds nobody up, and leaves nothing.
+#[tokio::test]
+async fn an_add_that_is_dropped_anywhere_adds_at_most_once() {
+    let fixture = fixture("dropped").await;
+    let client = fixture.client().await;
+    let mut before = 0;
+    for way in drop_points(12) {
+        let number = long(&fixture, &client);
+        let added = with_timeout(drop_at(number.increment(), way)).await;
+        // On the same connection, behind what was sent.
+        let after = with_timeout(number.increment()).await.unwrap() - 1;
+        let possible = match added {
+            Some(sum) => sum.unwrap()..=before + 1,
+            None => before..=before + 1,
+        };
+        assert!(possible.contains(&after), "{way:?}: {before}, then {after}");
+        before = after + 1;
+    }
+    fixture.wait_clean(&client).await;
+}
+
+/// Somebody else is faster for three times. Then the lock is taken, and let go when the number is written.
+#[tokio::test]
+async fn whoever_is_too_slow_takes_the_lock() {
+    let fixture = fixture("promoted").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let lock = InterProcessMutex::new(&client, format!("{}-lock", fixture.path)).unwrap();
+    let number = long(&fixture, &client).promote_to(&lock);
+    assert_eq!(number.increment().await.unwrap(), 1);
+    let watched = InterProcessMutex::new(&other, lock.path()).unwrap();
+    let writes = || {
+        let requests = proxy.requests().into_iter();
+        requests.filter(|op| *op == OpCode::MULTI).count()
+    };
+    let mut seen = writes();
+    proxy.stall_at_request(&[OpCode::MULTI]);
+    let adding = tokio::spawn(async move { number.increment().await });
+    for faster in 0..4 {
+        eventually("a write that is on its way", WAIT_TIMEOUT, async || {
+            (writes() > seen).then_some(())
+        })
+        .await;
+        seen = writes();
+        // The server of the other client may be behind.
+        other.sync(watched.path()).await.unwrap();
+        let holds = watched.participants().await.unwrap().len();
+        assert_eq!(holds, usize::from(faster == 3), "{faster}");
+        if faster < 3 {
+            long(&fixture, &other).add(10).await.unwrap();
+            proxy.stall_at_request(&[OpCode::MULTI]);
+        } else {
+            proxy.stall_at_request(&[]);
+        }
+        proxy.stall(Direction::ToServer, false);
+    }
+    assert_eq!(with_timeout(adding).await.unwrap().unwrap(), 32);
+    eventually("the lock is free", WAIT_TIMEOUT, async || {
+        watched
+            .participants()
+            .await
+            .unwrap()
+            .is_empty()
+            .then_some(())
+    })
+    .await;
+}
+
+/// CURATOR-688: after 2^31 writes the version is negative, and after 2^32 it is one that servers take for any. Nobody's write is undone then.
+#[tokio::test]
+async fn curator_688_a_value_outlives_its_version() {
+    let scratch = tempfile::TempDir::new().unwrap();
+    let directory = scratch.path().to_owned();
+    let start = move || Target::start_in(Kind::from_env(), Options::default(), &directory);
+    let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+    let (aged, last) = ("/aged", "/last");
+    let client = connect(server.addr(), LONG_SESSION).await;
+    for path in [aged, last] {
+        client.create(path, [0; 4]).await.unwrap();
+    }
+    drop(client);
+    let directory = scratch.path().to_owned();
+    let server = tokio::task::spawn_blocking(move || {
+        server.kill().unwrap();
+        set_version(&directory, aged, &[0, 0, 0, 7], i32::MAX).unwrap();
+        set_version(&directory, last, &[0, 0, 0, 7], -1).unwrap();
+        server.restart().unwrap();
+        server
+    });
+    let server = server.await.unwrap();
+
+    let client = connect(server.addr(), LONG_SESSION).await;
+    let count = SharedCount::new(&client, aged, 0).unwrap();
+    let mut changes = count.changes();
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 7);
+    let before = count.get().await.unwrap();
+    let after = count.try_set(before, 8).await.unwrap().unwrap();
+    assert_eq!((before.version, after.version), (i32::MAX, i32::MIN));
+    assert!(after.zxid > before.zxid);
+    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 8);
+    let number = DistributedAtomicInteger::new(&client, aged).unwrap();
+    assert_eq!(number.increment().await.unwrap(), 9);
+
+    let count = SharedCount::new(&client, last, 0).unwrap();
+    let number = DistributedAtomicInteger::new(&client, last).unwrap();
+    let seen = count.get().await.unwrap();
+    for refused in [
+        count.try_set(seen, 8).await.unwrap_err(),
+        number.increment().await.unwrap_err(),
+    ] {
+        assert!(
+            matches!(refused.kind(), ErrorKind::VersionWrapped),
+            "{refused}"
+        );
+    }
+    number.set(8).await.unwrap();
+    assert_eq!(number.increment().await.unwrap(), 9);
+}
+
+/// Whoever asks gets a number of its own, and a block costs one change.
+#[tokio::test]
+async fn numbers_of_a_block_are_given_out_once() {
+    const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
+    let fixture = fixture("blocks").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let number = long(&fixture, &client);
+    let (one, other) = (
+        CachedAtomicLong::new(&number, BLOCK),
+        CachedAtomicLong::new(&number, BLOCK),
+    );
+    let mut asking = Vec::new();
+    for asked in 0..100 {
+        let numbers = if asked % 2 == 0 { &one } else { &other }.clone();
+        asking.push(tokio::spawn(async move { numbers.next().await.unwrap() }));
+    }
+    let mut numbers = Vec::new();
+    for asked in asking {
+        numbers.push(with_timeout(asked).await.unwrap());
+    }
+    numbers.sort_unstable();
+    assert_eq!(numbers, (1..=100).collect::<Vec<_>>());
+    let requests = proxy.requests().into_iter();
+    assert_eq!(requests.filter(|op| *op == OpCode::MULTI).count(), 10);
+}
+
+/// The last numbers that there are come from a block that fits; then there are no more, and none is given out again.
+#[tokio::test]
+async fn a_block_that_does_not_fit_is_refused() {
+    const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();
+    let fixture = fixture("last-blocks").await;
+    let client = fixture.client().await;
+    let number = DistributedAtomicInteger::new(&client, &fixture.path).unwrap();
+    number.set(i32::MAX - 3).await.unwrap();
+    let numbers = CachedAtomicInteger::new(&number, BLOCK);
+    for last in (0..3).rev() {
+        assert_eq!(numbers.next().await.unwrap(), i32::MAX - last);
+    }
+    let refused = numbers.next().await.unwrap_err();
+    assert!(matches!(refused.kind(), ErrorKind::OutOfRange), "{refused}");
+}

@@ -1,0 +1,171 @@
+//! How two nodes differ, in the form of `diff -ru`, which many programs read.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use anstyle::AnsiColor;
+use bytes::Bytes;
+use serde_json::{Value, json};
+use similar::TextDiff;
+use zk_client::Acl;
+
+use super::node::acl_json;
+use super::{View, colorize, with_bytes};
+use crate::permissions;
+
+/// How long the fewest changes between two texts are looked for. After that there may be more of them.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What differs, at a path below the two that are compared.
+#[derive(Debug)]
+pub(crate) struct Difference<'a> {
+    /// Empty for the topmost nodes.
+    pub(crate) path: &'a str,
+    /// Both nodes with their paths, and with their servers where these differ.
+    pub(crate) names: [String; 2],
+    pub(crate) kind: DifferenceKind<'a>,
+    /// People want to know only that it does.
+    pub(crate) is_brief: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum DifferenceKind<'a> {
+    /// The node is on one side only: the first or the second.
+    Only(usize),
+    Data([&'a Bytes; 2]),
+    Acl([&'a [Acl]; 2]),
+}
+
+impl View for Difference<'_> {
+    fn text(&self) -> Vec<u8> {
+        let [first, second] = &self.names;
+        let text = match &self.kind {
+            DifferenceKind::Only(side) => {
+                let name = &self.names[*side];
+                let (parent, name) = name.rsplit_once('/').unwrap_or_default();
+                // Only the root has a slash at its end.
+                let is_root = !parent.contains('/');
+                let parent = if is_root {
+                    format!("{parent}/")
+                } else {
+                    parent.to_owned()
+                };
+                format!("Only in {parent}: {name}\n")
+            }
+            DifferenceKind::Data(_) if self.is_brief => {
+                format!("Data of {first} and {second} differs\n")
+            }
+            DifferenceKind::Acl(_) if self.is_brief => {
+                format!("Access lists of {first} and {second} differ\n")
+            }
+            DifferenceKind::Data([left, right]) => match (as_text(left), as_text(right)) {
+                (Some(left), Some(right)) => unified_diff(left, right, first, second),
+                _ => format!("Binary data of {first} and {second} differs\n"),
+            },
+            DifferenceKind::Acl(acls) => {
+                let [left, right] = acls.map(|entries| {
+                    let lines = entries
+                        .iter()
+                        .map(|acl| permissions::format_entry(acl) + "\n");
+                    lines.collect::<String>()
+                });
+                let name = |name| format!("{name} (access list)");
+                unified_diff(&left, &right, &name(first), &name(second))
+            }
+        };
+        text.into_bytes()
+    }
+
+    fn colored(&self) -> Vec<u8> {
+        let text = String::from_utf8(self.text()).expect("it was put together as text");
+        let mut colored = String::new();
+        for line in text.split_inclusive('\n') {
+            let (line, newline) = line.split_at(line.trim_end_matches('\n').len());
+            let color = match line.as_bytes().first() {
+                Some(b'-') => Some(AnsiColor::Red),
+                Some(b'+') => Some(AnsiColor::Green),
+                Some(b'@') => Some(AnsiColor::Cyan),
+                _ => None,
+            };
+            // Text takes all that is written to it.
+            let _ = match color {
+                Some(color) => write!(colored, "{}{newline}", colorize(color, line)),
+                None => write!(colored, "{line}{newline}"),
+            };
+        }
+        colored.into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let value = json!({ "path": self.path });
+        match &self.kind {
+            DifferenceKind::Only(side) => {
+                let side = if *side == 0 { "first" } else { "second" };
+                json!({ "path": self.path, "difference": "only", "in": side })
+            }
+            DifferenceKind::Data([left, right]) => {
+                let value = with_bytes(with_bytes(value, "first", left), "second", right);
+                super::with_optional(value, "difference", Some("data".into()))
+            }
+            DifferenceKind::Acl([left, right]) => json!({
+                "path": self.path,
+                "difference": "acl",
+                "first": acl_json(left),
+                "second": acl_json(right),
+            }),
+        }
+    }
+}
+
+fn as_text(data: &Bytes) -> Option<&str> {
+    let text = std::str::from_utf8(data).ok();
+    text.filter(|text| !text.contains('\0'))
+}
+
+fn unified_diff(left: &str, right: &str, first: &str, second: &str) -> String {
+    let diff = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
+        .diff_lines(left, right);
+    diff.unified_diff().header(first, second).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_data_is_rendered_as_unified_diff() {
+        let data = ["a\nb\n", "a\nc"].map(Bytes::from);
+        let mut difference = Difference {
+            path: "/x",
+            names: ["/a/x", "zk9:2181/b/x"].map(str::to_owned),
+            kind: DifferenceKind::Data([&data[0], &data[1]]),
+            is_brief: false,
+        };
+        let text = "--- /a/x\n+++ zk9:2181/b/x\n@@ -1,2 +1,2 @@\n a\n-b\n+c\n\\ No newline at end of file\n";
+        assert_eq!(String::from_utf8(difference.text()).unwrap(), text);
+        let colored = String::from_utf8(difference.colored()).unwrap();
+        assert!(
+            colored.contains("\n a\n\u{1b}[31m-b\u{1b}[0m\n\u{1b}[32m+c\u{1b}[0m\n"),
+            "{colored}"
+        );
+        let json = r#"{"difference":"data","first":"a\nb\n","path":"/x","second":"a\nc"}"#;
+        assert_eq!(difference.json().to_string(), json);
+
+        for (side, text) in ["Only in /a: x\n", "Only in zk9:2181/b: x\n"]
+            .iter()
+            .enumerate()
+        {
+            difference.kind = DifferenceKind::Only(side);
+            assert_eq!(String::from_utf8(difference.text()).unwrap(), *text);
+        }
+        difference.names = ["/x", "zk9:2181/x"].map(str::to_owned);
+        for (side, text) in ["Only in /: x\n", "Only in zk9:2181/: x\n"]
+            .iter()
+            .enumerate()
+        {
+            difference.kind = DifferenceKind::Only(side);
+            assert_eq!(String::from_utf8(difference.text()).unwrap(), *text);
+        }
+    }
+}

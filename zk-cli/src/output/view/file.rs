@@ -1,0 +1,19 @@
+//! A file for another program, which has a form of its own.
+
+use serde_json::{Value, json};
+
+use super::View;
+
+/// What stands in it. It is text.
+#[derive(Debug)]
+pub(crate) struct File<'a>(pub(crate) &'a [u8]);
+
+impl View for File<'_> {
+    fn text(&self) -> Vec<u8> {
+        self.0.to_vec()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "file": String::from_utf8_lossy(self.0) })
+    }
+}

@@ -1,0 +1,119 @@
+//! Members of groups, and instances of services.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use zk_recipes::{Member, ServiceInstance};
+
+use super::{View, escape_line, with_bytes};
+
+/// Who is in a group, a line for each.
+#[derive(Debug)]
+pub(crate) struct Members<'a>(pub(crate) &'a [Member]);
+
+impl View for Members<'_> {
+    fn text(&self) -> Vec<u8> {
+        let rows = self.0.iter().map(member_row);
+        rows.collect::<String>().into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        self.0.iter().map(member_json).collect()
+    }
+}
+
+/// Somebody who joined a group, left it, or tells something else.
+#[derive(Debug)]
+pub(crate) struct MemberEvent<'a> {
+    pub(crate) event: &'a str,
+    pub(crate) path: &'a str,
+    pub(crate) member: &'a Member,
+}
+
+impl View for MemberEvent<'_> {
+    fn text(&self) -> Vec<u8> {
+        format!("{}\t{}", self.event, member_row(self.member)).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        as_event(member_json(self.member), self.event, self.path)
+    }
+}
+
+/// Who offers a service, a line for each.
+#[derive(Debug)]
+pub(crate) struct Instances<'a>(pub(crate) &'a [Arc<ServiceInstance>]);
+
+impl View for Instances<'_> {
+    fn text(&self) -> Vec<u8> {
+        let rows = self.0.iter().map(|instance| instance_row(instance));
+        rows.collect::<String>().into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let all = self.0.iter();
+        all.map(|instance| instance_json(instance)).collect()
+    }
+}
+
+/// One who offers it from now on, or does not any more, or tells something else.
+#[derive(Debug)]
+pub(crate) struct InstanceEvent<'a> {
+    pub(crate) event: &'a str,
+    pub(crate) path: &'a str,
+    pub(crate) instance: &'a ServiceInstance,
+}
+
+impl View for InstanceEvent<'_> {
+    fn text(&self) -> Vec<u8> {
+        format!("{}\t{}", self.event, instance_row(self.instance)).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        as_event(instance_json(self.instance), self.event, self.path)
+    }
+}
+
+fn as_event(mut value: Value, event: &str, path: &str) -> Value {
+    value["event"] = event.into();
+    value["path"] = path.into();
+    value
+}
+
+/// Fields with tabs between them: id, data, session. An id is the name of a node, which has neither tabs nor line ends.
+fn member_row(member: &Member) -> String {
+    let Member {
+        id, data, session, ..
+    } = member;
+    format!("{id}\t{}\t{session}\n", escape_line(data))
+}
+
+fn member_json(member: &Member) -> Value {
+    let value = json!({ "id": member.id, "session": member.session.to_string() });
+    with_bytes(value, "data", &member.data)
+}
+
+/// Fields with tabs between them: id, address, port, port with TLS, payload.
+fn instance_row(instance: &ServiceInstance) -> String {
+    let text = |text: &str| escape_line(text.as_bytes());
+    let port = |port: Option<u16>| port.map(|port| port.to_string());
+    let fields = [
+        Some(text(&instance.id)),
+        instance.address.as_deref().map(text),
+        port(instance.port),
+        port(instance.ssl_port),
+        instance.payload.as_ref().map(Value::to_string),
+        (!instance.enabled).then(|| "disabled".to_owned()),
+    ];
+    let count = if instance.enabled { 5 } else { 6 };
+    let fields = fields.into_iter().take(count);
+    let fields: Vec<_> = fields
+        .map(|field| field.unwrap_or_else(|| "-".to_owned()))
+        .collect();
+    format!("{}\n", fields.join("\t"))
+}
+
+/// With the names that Curator gives the fields.
+fn instance_json(instance: &ServiceInstance) -> Value {
+    serde_json::to_value(instance).expect("its payload was JSON before")
+}

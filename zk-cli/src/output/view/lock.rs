@@ -1,0 +1,217 @@
+//! Who holds, leads and waits.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use zk_recipes::{Contenders, FencingToken, LossReason, Participant};
+
+use super::{View, escape_line, with_bytes};
+
+/// Something that is held from now on.
+#[derive(Debug)]
+pub(crate) struct Acquired<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) token: FencingToken,
+}
+
+impl View for Acquired<'_> {
+    fn text(&self) -> Vec<u8> {
+        format!("acquired {} token={}\n", self.path, self.token).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "event": "acquired", "path": self.path, "token": self.token.get() })
+    }
+}
+
+/// Who leads from now on.
+#[derive(Debug)]
+pub(crate) struct Leader<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) id: &'a [u8],
+    pub(crate) token: FencingToken,
+}
+
+impl View for Leader<'_> {
+    fn text(&self) -> Vec<u8> {
+        let Self { path, id, token } = self;
+        format!("leader {path} id={} token={token}\n", escape_line(id)).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let value = json!({ "event": "leader", "path": self.path, "token": self.token.get() });
+        with_bytes(value, "id", self.id)
+    }
+}
+
+/// Something that was held and is not any more.
+#[derive(Debug)]
+pub(crate) struct Lost<'a> {
+    pub(crate) path: &'a str,
+    /// `None`: no server answered in time.
+    pub(crate) reason: Option<LossReason>,
+}
+
+impl View for Lost<'_> {
+    fn text(&self) -> Vec<u8> {
+        format!("lost {} reason={}\n", self.path, reason_label(self.reason)).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "event": "lost", "path": self.path, "reason": reason_label(self.reason) })
+    }
+}
+
+/// Somebody who holds what is waited for.
+#[derive(Debug)]
+pub(crate) struct WaitingForHolder<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) holder: &'a Participant,
+    /// How many others come first.
+    pub(crate) others_ahead: usize,
+}
+
+impl View for WaitingForHolder<'_> {
+    fn text(&self) -> Vec<u8> {
+        let (path, id, session) = (self.path, self.holder.id(), self.holder.session);
+        let others = match self.others_ahead {
+            0 => String::new(),
+            1 => "; 1 other comes first".to_owned(),
+            more => format!("; {more} others come first"),
+        };
+        format!("waits for {path}, held by {id:?}, session {session}{others}\n").into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let holder = participant_json(self.holder);
+        json!({ "event": "waits", "path": self.path, "holder": holder, "others_first": self.others_ahead })
+    }
+}
+
+/// So many members of a double barrier are there, this one included.
+#[derive(Debug)]
+pub(crate) struct WaitingForMembers<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) present: usize,
+    pub(crate) members: u32,
+}
+
+impl View for WaitingForMembers<'_> {
+    fn text(&self) -> Vec<u8> {
+        let Self {
+            path,
+            present,
+            members,
+        } = self;
+        format!("waits at {path}, where {present} of {members} members are\n").into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "event": "waits", "path": self.path, "here": self.present, "members": self.members })
+    }
+}
+
+/// Who queues, a line for each.
+#[derive(Debug)]
+pub(crate) struct Participants<'a>(pub(crate) &'a Contenders);
+
+impl Participants<'_> {
+    fn all(&self) -> impl Iterator<Item = &Participant> {
+        let queues = self.0.by_recipe.iter();
+        queues.flat_map(|(_, participants)| participants)
+    }
+}
+
+impl View for Participants<'_> {
+    fn text(&self) -> Vec<u8> {
+        self.all()
+            .map(participant_row)
+            .collect::<String>()
+            .into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        self.all().map(participant_json).collect()
+    }
+}
+
+/// The same, in words.
+#[derive(Debug)]
+pub(crate) struct Explanation<'a> {
+    pub(crate) contenders: &'a Contenders,
+    /// There is no node at the path.
+    pub(crate) is_missing: bool,
+}
+
+impl View for Explanation<'_> {
+    fn text(&self) -> Vec<u8> {
+        let contenders = self.contenders;
+        let has_only_foreign_nodes =
+            contenders.by_recipe.is_empty() && !contenders.foreign_children.is_empty();
+        let hint = if has_only_foreign_nodes {
+            let path = &contenders.path;
+            format!(
+                "  if this is a group or a double barrier, group {path} members lists who is there\n"
+            )
+        } else if self.is_missing {
+            "  the node does not exist\n".to_owned()
+        } else {
+            String::new()
+        };
+        format!("{contenders}\n{hint}").into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let contenders = self.contenders;
+        let queue = |(kind, participants): &(_, Vec<Participant>)| {
+            let participants: Value = participants.iter().map(participant_json).collect();
+            json!({ "kind": format!("{kind}"), "participants": participants })
+        };
+        let all: Value = contenders.by_recipe.iter().map(queue).collect();
+        json!({ "path": contenders.path.as_str(), "queues": all, "strangers": contenders.foreign_children })
+    }
+}
+
+/// One word, for scripts.
+fn reason_label(reason: Option<LossReason>) -> &'static str {
+    match reason {
+        None => "no-answer",
+        Some(LossReason::SessionEnded) => "session-ended",
+        Some(LossReason::NodeDeleted) => "node-deleted",
+        Some(LossReason::ClientClosed) => "client-closed",
+        Some(_) => "unknown",
+    }
+}
+
+/// Fields with tabs between them: state, node, data, session, age.
+fn participant_row(participant: &Participant) -> String {
+    let state = if participant.is_holder() {
+        "holds"
+    } else {
+        "waits"
+    };
+    let age = match participant.age {
+        age if age < Duration::from_secs(1) => format!("{}ms", age.as_millis()),
+        age => format!("{}s", age.as_secs()),
+    };
+    format!(
+        "{state}\t{}\t{}\t{}\t{age}\n",
+        participant.path.name().unwrap_or_default(),
+        escape_line(&participant.data),
+        participant.session,
+    )
+}
+
+fn participant_json(participant: &Participant) -> Value {
+    let age = u64::try_from(participant.age.as_millis()).unwrap_or(u64::MAX);
+    let value = json!({
+        "path": participant.path.as_str(),
+        "position": participant.position,
+        "holds": participant.is_holder(),
+        "waits_for": participant.waits_for.as_ref().map(|path| path.as_str()),
+        "session": participant.session.to_string(),
+        "age_seconds": Duration::from_millis(age).as_secs_f64(),
+        "token": participant.fencing_token.get(),
+    });
+    with_bytes(value, "data", &participant.data)
+}

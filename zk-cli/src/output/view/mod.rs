@@ -1,0 +1,92 @@
+//! What commands tell, a file for each subject, and what their forms have in common.
+
+use anstyle::AnsiColor;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::View;
+
+mod difference;
+mod event;
+mod file;
+mod four_letter_word;
+mod group;
+mod load;
+mod lock;
+mod node;
+mod number;
+mod quota;
+mod search;
+mod shell;
+mod timestamp;
+mod transfer;
+mod version;
+mod work_queue;
+
+pub(crate) use difference::{Difference, DifferenceKind};
+pub(crate) use event::{CacheEvent, Event};
+pub(crate) use file::File;
+pub(crate) use four_letter_word::FourLetterWordReply;
+pub(crate) use group::{InstanceEvent, Instances, MemberEvent, Members};
+pub(crate) use load::{ConnectionLoad, Load, ServerLoad};
+pub(crate) use lock::{
+    Acquired, Explanation, Leader, Lost, Participants, WaitingForHolder, WaitingForMembers,
+};
+pub(crate) use node::{
+    Children, Data, Edited, Encoding, Identities, NodeAcl, NodePath, NodeStat, Paths, Tree,
+    Written, acl_json,
+};
+pub(crate) use number::Number;
+pub(crate) use quota::Quota;
+pub(crate) use search::{Match, Subtree};
+pub(crate) use shell::{History, Note, SessionEvent};
+pub(crate) use transfer::CopySummary;
+pub(crate) use version::Version;
+pub(crate) use work_queue::{Item, Put};
+
+/// Adds a field if it has a value.
+fn with_optional(mut value: Value, name: &str, field: Option<Value>) -> Value {
+    if let Some(field) = field {
+        value[name] = field;
+    }
+    value
+}
+
+/// Text in a colour.
+fn colorize(color: AnsiColor, text: &str) -> String {
+    let style = color.on_default();
+    format!("{style}{text}{style:#}")
+}
+
+fn join_lines(names: &[String]) -> Vec<u8> {
+    names
+        .iter()
+        .flat_map(|name| [name.as_bytes(), b"\n"].concat())
+        .collect()
+}
+
+/// Adds a field, whose name says whether it is text.
+pub(crate) fn with_bytes(mut value: Value, name: &str, bytes: &[u8]) -> Value {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => value[name] = text.into(),
+        Err(_) => value[format!("{name}_base64")] = STANDARD.encode(bytes).into(),
+    }
+    value
+}
+
+/// What others wrote, without line ends and tabs, but with their quotes. Nothing is lost: bytes that are no text are written as `\xff`.
+fn escape_line(bytes: &[u8]) -> String {
+    let ch = |ch: char| match ch {
+        '"' | '\'' => ch.to_string(),
+        _ => ch.escape_debug().to_string(),
+    };
+    let chunks = bytes.utf8_chunks();
+    let escaped = chunks.flat_map(|chunk| {
+        [
+            chunk.valid().chars().map(ch).collect(),
+            chunk.invalid().escape_ascii().to_string(),
+        ]
+    });
+    escaped.collect()
+}

@@ -1,0 +1,51 @@
+//! The quota of a node.
+
+use serde_json::{Value, json};
+use zk_proto::quota::StatsTrack;
+
+use super::View;
+
+/// How much there is at and below a node, and how much there may be.
+#[derive(Debug)]
+pub(crate) struct Quota<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) limits: StatsTrack,
+    pub(crate) used: StatsTrack,
+}
+
+impl Quota<'_> {
+    /// What is counted, how much of it there is, the quota, and the enforced one. A number below 0 is none.
+    fn rows(&self) -> [(&'static str, [i64; 3]); 2] {
+        let Self { limits, used, .. } = self;
+        [
+            ("nodes", [used.count, limits.count, limits.count_hard]),
+            ("bytes", [used.bytes, limits.bytes, limits.bytes_hard]),
+        ]
+    }
+}
+
+impl View for Quota<'_> {
+    /// Fields with tabs between them, and `-` for no number.
+    fn text(&self) -> Vec<u8> {
+        let number = |number: i64| match number {
+            0.. => number.to_string(),
+            _ => "-".to_owned(),
+        };
+        let rows = self.rows().map(|(resource, numbers)| {
+            let numbers = numbers.map(number).join("\t");
+            format!("{resource}\t{numbers}\n")
+        });
+        rows.concat().into_bytes()
+    }
+
+    /// Numbers of 64 bits are text, because many readers of JSON round them.
+    fn json(&self) -> Value {
+        let mut value = json!({ "path": self.path });
+        for (resource, numbers) in self.rows() {
+            let [used, quota, hard_quota] =
+                numbers.map(|number| (number >= 0).then(|| number.to_string()));
+            value[resource] = json!({ "used": used, "quota": quota, "hard_quota": hard_quota });
+        }
+        value
+    }
+}

@@ -1,0 +1,133 @@
+//! What was found in many nodes: lines of their data, and how large subtrees are.
+
+use anstyle::AnsiColor;
+use regex::bytes::Regex;
+use serde_json::{Value, json};
+
+use super::{View, colorize, with_bytes};
+
+/// The longest line in which people see what was looked for.
+const MAX_HIGHLIGHTED_LINE_BYTES: usize = 4_096;
+
+/// Data that has what was looked for.
+#[derive(Debug)]
+pub(crate) enum Match<'a> {
+    /// Only the node is asked for.
+    Node { path: &'a str },
+    /// The data is no text, so it has no lines.
+    Binary { path: &'a str },
+    Line {
+        path: &'a str,
+        /// From 1 up.
+        number: usize,
+        /// Whether people want to see the number.
+        show_number: bool,
+        line: &'a [u8],
+        /// What is to be seen in it.
+        pattern: Option<&'a Regex>,
+    },
+}
+
+impl View for Match<'_> {
+    fn text(&self) -> Vec<u8> {
+        match self {
+            Self::Node { path } => format!("{path}\n").into_bytes(),
+            Self::Binary { path } => format!("{path}: binary data matches\n").into_bytes(),
+            Self::Line {
+                path,
+                number,
+                show_number,
+                line,
+                ..
+            } => {
+                let prefix = match show_number {
+                    true => format!("{path}:{number}:"),
+                    false => format!("{path}:"),
+                };
+                [prefix.as_bytes(), line, b"\n"].concat()
+            }
+        }
+    }
+
+    fn colored(&self) -> Vec<u8> {
+        let Self::Line {
+            path,
+            number,
+            show_number,
+            line,
+            pattern,
+        } = self
+        else {
+            return self.text();
+        };
+        let mut text = colorize(AnsiColor::Magenta, path) + ":";
+        if *show_number {
+            text += &(colorize(AnsiColor::Green, &number.to_string()) + ":");
+        }
+        let (mut text, mut written) = (text.into_bytes(), 0);
+        let style = AnsiColor::Red.on_default().bold();
+        // Some patterns take the square of the time for all of their places that they take for the first one.
+        let pattern = pattern.filter(|_| line.len() <= MAX_HIGHLIGHTED_LINE_BYTES);
+        for hit in pattern.iter().flat_map(|pattern| pattern.find_iter(line)) {
+            let hit = hit.range();
+            text.extend_from_slice(&line[written..hit.start]);
+            text.extend(style.render().to_string().into_bytes());
+            text.extend_from_slice(&line[hit.clone()]);
+            text.extend(style.render_reset().to_string().into_bytes());
+            written = hit.end;
+        }
+        text.extend_from_slice(&line[written..]);
+        text.push(b'\n');
+        text
+    }
+
+    fn json(&self) -> Value {
+        match self {
+            Self::Node { path } => json!({ "path": path }),
+            Self::Binary { path } => json!({ "path": path, "binary": true }),
+            Self::Line {
+                path, number, line, ..
+            } => with_bytes(json!({ "path": path, "number": number }), "line", line),
+        }
+    }
+}
+
+/// A node with all below it.
+#[derive(Debug)]
+pub(crate) struct Subtree {
+    pub(crate) path: String,
+    /// Of data.
+    pub(crate) bytes: u64,
+    pub(crate) nodes: u64,
+}
+
+impl View for Subtree {
+    fn text(&self) -> Vec<u8> {
+        format!("{}\t{}\t{}\n", self.bytes, self.nodes, self.path).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "path": self.path, "bytes": self.bytes, "nodes": self.nodes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn matches_are_highlighted() {
+        let found = Match::Line {
+            path: "/a",
+            number: 2,
+            show_number: true,
+            line: b"on off on",
+            pattern: Some(&Regex::new("on").unwrap()),
+        };
+        assert_eq!(found.text(), b"/a:2:on off on\n");
+        let (red, off) = ("\u{1b}[1m\u{1b}[31m", "\u{1b}[0m");
+        let expected =
+            format!("\u{1b}[35m/a{off}:\u{1b}[32m2{off}:{red}on{off} off {red}on{off}\n");
+        assert_eq!(String::from_utf8(found.colored()).unwrap(), expected);
+    }
+}

@@ -1,0 +1,88 @@
+//! Items of queues of work.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use zk_recipes::{Delivery, QueuedItem};
+
+use super::timestamp::Timestamp;
+use super::{View, with_bytes};
+
+/// An item, with what queues of its kind say of it.
+#[derive(Debug)]
+pub(crate) struct Item<'a> {
+    path: &'a str,
+    node: &'a str,
+    data: &'a Bytes,
+    id: Option<&'a str>,
+    priority: Option<i32>,
+    due: Option<SystemTime>,
+}
+
+impl<'a> Item<'a> {
+    /// One that is taken out of the queue at `path`.
+    pub(crate) fn taken(path: &'a str, item: &'a Delivery) -> Self {
+        Self {
+            path,
+            node: item.node(),
+            data: item.data(),
+            id: item.id(),
+            priority: item.priority(),
+            due: item.due(),
+        }
+    }
+
+    /// One that stays there.
+    pub(crate) fn peeked(path: &'a str, item: &'a QueuedItem) -> Self {
+        Self {
+            path,
+            node: &item.node,
+            data: &item.data,
+            id: item.id.as_deref(),
+            priority: item.priority,
+            due: item.due,
+        }
+    }
+}
+
+impl View for Item<'_> {
+    fn text(&self) -> Vec<u8> {
+        [self.data, &b"\n"[..]].concat()
+    }
+
+    fn json(&self) -> Value {
+        let mut value = json!({ "path": self.path, "node": self.node });
+        if let Some(id) = self.id {
+            value["id"] = id.into();
+        }
+        if let Some(priority) = self.priority {
+            value["priority"] = priority.into();
+        }
+        if let Some(due) = self.due {
+            let since_epoch = due.duration_since(SystemTime::UNIX_EPOCH);
+            let ms = since_epoch.unwrap_or_default().as_millis();
+            value["due"] = Timestamp(ms.try_into().unwrap_or(i64::MAX))
+                .to_string()
+                .into();
+        }
+        with_bytes(value, "data", self.data)
+    }
+}
+
+/// So many items were put into a queue. People need no word about it.
+#[derive(Debug)]
+pub(crate) struct Put<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) items: usize,
+}
+
+impl View for Put<'_> {
+    fn text(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "path": self.path, "items": self.items })
+    }
+}

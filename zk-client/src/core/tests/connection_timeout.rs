@@ -1,0 +1,215 @@
+//! Waiting for a connection that does not come: bounded, told with what was tried, and no later write without an earlier.
+
+use super::*;
+
+fn expect_unreachable(script: &Script, caller: u32) -> String {
+    match script.failure(caller) {
+        (ErrorKind::Unreachable(reason), Outcome::NotDone) => reason.to_string(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Nobody is there: every attempt fails at once, until then.
+fn fail_attempts(script: &mut Script, until: u64) {
+    while script.now < until {
+        if matches!(
+            script.core.phase,
+            crate::core::Phase::Connecting { .. } | crate::core::Phase::Handshaking { .. }
+        ) {
+            script.disconnect();
+        }
+        let next = script.core.next_deadline().map_or(until, |at| at.0);
+        script.now = next.clamp(script.now, until);
+        script.tick();
+    }
+}
+
+#[test]
+fn fs_c13_requests_time_out_before_first_connection() {
+    let mut script = Script::new(config(2));
+    script.now = 1_000;
+    let first = script.submit(OpCode::CREATE2, "/a", None);
+    fail_attempts(&mut script, 1_000 + CONNECTION_TIMEOUT_MS - 1);
+    let second = script.submit(OpCode::CREATE2, "/b", None);
+    assert!(script.result(first).is_none());
+    script.now += 1;
+    script.tick();
+    let reason = expect_unreachable(&script, first);
+    assert_eq!(
+        reason.replace("no connection in time", "unplugged"),
+        "no server within 20s: host-1: unplugged; host-2: unplugged"
+    );
+    // What was asked for later does not happen either, nor what is on its way to the core.
+    expect_unreachable(&script, second);
+    let outputs = script.log.iter();
+    assert_eq!(
+        outputs
+            .filter(|output| matches!(output, Output::ConnectionTimedOut))
+            .count(),
+        1
+    );
+    let error_after_loss = |script: &Script| script.core.error_after_loss(OpCode::CREATE2, None);
+    assert!(matches!(
+        error_after_loss(&script).unwrap().kind(),
+        ErrorKind::Unreachable(_)
+    ));
+    script.log.clear();
+    // The next one waits anew, as long.
+    script.now += 5_000;
+    let later = script.submit(OpCode::EXISTS, "/a", None);
+    let deadline = script.now + CONNECTION_TIMEOUT_MS;
+    // The longest wait between two rounds is shorter than what is left.
+    fail_attempts(&mut script, deadline - 6_000);
+    assert!(script.result(later).is_none());
+    script.attach(SESSION);
+    assert_eq!(script.ops(), [OpCode::EXISTS]);
+    assert!(matches!(
+        error_after_loss(&script).unwrap().kind(),
+        ErrorKind::ConnectionLost
+    ));
+    // On a connection it is the server's turn.
+    for _ in 0..20 {
+        script.advance(T / 3);
+        script.receive(&event(EventType::NODE_CREATED, "/x"));
+        for _ in script.sent() {
+            script.receive(&reply(-2, 0, ErrorCode::OK));
+        }
+    }
+    assert!(script.result(later).is_none() && script.states() == [connected(SESSION)]);
+}
+
+#[test]
+fn fs_c6_queued_requests_outlive_session_until_connection_timeout() {
+    let mut script = Script::connected(config(1));
+    script.disconnect();
+    let before_expiry = script.submit(OpCode::CREATE2, "/a", None);
+    let deadline = script.now + CONNECTION_TIMEOUT_MS;
+    fail_attempts(&mut script, T * 4 / 3);
+    assert!(script.result(before_expiry).is_none());
+    let after_expiry = script.submit(OpCode::EXISTS, "/a", None);
+    fail_attempts(&mut script, deadline);
+    // No server was reached: that is the error, not the end of the session.
+    expect_unreachable(&script, before_expiry);
+    expect_unreachable(&script, after_expiry);
+    assert_eq!(
+        script.states(),
+        [
+            SessionState::Suspended { session: SESSION },
+            SessionState::Lost { session: SESSION }
+        ],
+        "giving up a request changes nothing of the session"
+    );
+    script.attach(SessionId(8));
+}
+
+#[test]
+fn fs_c5_unreachable_error_describes_each_silent_host() {
+    let mut script = Script::new(Config {
+        connection_timeout_ms: T + 50,
+        ..config(2)
+    });
+    // The first is never there, the second takes the connection and says nothing.
+    let caller = script.submit(OpCode::EXISTS, "/a", None);
+    script.advance(T / 2);
+    script.start_handshake();
+    script.advance(T / 2 + 50);
+    let reason = expect_unreachable(&script, caller);
+    assert!(
+        reason.contains(": no connection in time")
+            && reason.contains("connected, but no handshake in time"),
+        "{reason}"
+    );
+}
+
+#[test]
+fn add_auth_times_out_but_keeps_credentials() {
+    let mut script = Script::connected(config(1));
+    let auth = || Bytes::from_static(b"a:b").into();
+    // On the wire when the connection is lost: from then on it waits.
+    script.input(Input::AddAuth {
+        scheme: "digest".to_owned(),
+        auth: auth(),
+        slot: Caller(50, false),
+    });
+    script.now += 1_000;
+    script.disconnect();
+    let deadline = script.now + CONNECTION_TIMEOUT_MS;
+    fail_attempts(&mut script, deadline - 1);
+    assert!(script.result(50).is_none());
+    fail_attempts(&mut script, deadline);
+    // Though the session was lost meanwhile.
+    expect_unreachable(&script, 50);
+    script.attach(SessionId(8));
+    assert_eq!(script.ops(), [OpCode::AUTH]);
+    script.receive(&reply(-4, 0, ErrorCode::OK));
+}
+
+#[test]
+fn max_connection_timeout_never_fires() {
+    let mut script = Script::new(Config {
+        connection_timeout_ms: u64::MAX,
+        ..config(1)
+    });
+    let caller = script.submit(OpCode::EXISTS, "/a", None);
+    fail_attempts(&mut script, 10 * CONNECTION_TIMEOUT_MS);
+    assert!(script.result(caller).is_none());
+    script.attach(SESSION);
+    assert_eq!(script.ops(), [OpCode::EXISTS]);
+}
+
+#[test]
+fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
+    let mut script = Script::connected(config(1));
+    script.input(Input::AddAuth {
+        scheme: "digest".to_owned(),
+        auth: Bytes::from_static(b"a:b").into(),
+        slot: Caller(50, false),
+    });
+    script.disconnect();
+    let deadline = script.now + CONNECTION_TIMEOUT_MS;
+    while script.now < deadline {
+        assert!(script.result(50).is_none(), "at {}", script.now);
+        script.attach(SESSION);
+        assert_eq!(script.ops(), [OpCode::AUTH]);
+        script.disconnect();
+    }
+    script.tick();
+    expect_unreachable(&script, 50);
+    // An answer ends the wait: the next ones have all the time again.
+    script.input(Input::AddAuth {
+        scheme: "digest".to_owned(),
+        auth: Bytes::from_static(b"a:b").into(),
+        slot: Caller(51, false),
+    });
+    script.attach(SESSION);
+    script.receive(&reply(-4, 0, ErrorCode::OK));
+    assert!(script.result(51).unwrap().is_ok());
+    script.disconnect();
+    assert_eq!(script.core.connection_deadline(), None);
+}
+
+/// Else credentials that are on their way when the connection is lost fail at once, with all that waits.
+#[test]
+fn waiting_for_capacity_does_not_start_connection_timeout() {
+    let mut script = Script::connected(Config {
+        max_in_flight: 1,
+        connection_timeout_ms: 1_000,
+        ..config(1)
+    });
+    for _ in 0..2 {
+        script.submit(OpCode::EXISTS, "/a", None);
+    }
+    for xid in [1, 2] {
+        script.receive(&reply(xid, 7, ErrorCode::OK));
+    }
+    script.advance(1_500);
+    script.input(Input::AddAuth {
+        scheme: "digest".to_owned(),
+        auth: Bytes::from_static(b"a:b").into(),
+        slot: Caller(50, false),
+    });
+    script.disconnect();
+    let waiting = script.submit(OpCode::EXISTS, "/a", None);
+    script.advance(500);
+    assert!(script.result(50).is_none() && script.result(waiting).is_none());
+}

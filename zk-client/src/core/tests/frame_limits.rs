@@ -1,0 +1,343 @@
+//! Frames that are too long, each way: they cost their own request, and nobody else's connection.
+
+use super::*;
+
+/// What the script's servers take, and the client.
+const MAX_REQUEST_BYTES: usize = 0xf_ffff;
+const MAX_REPLY_BYTES: usize = 1 << 21;
+
+impl Script {
+    /// A request with a body of so many bytes, at `/long`.
+    fn submit_bytes(&mut self, op: OpCode, bytes: usize) -> u32 {
+        self.callers += 1;
+        let caller = self.callers;
+        let submission = Submission {
+            op,
+            path: None,
+            body: vec![7; bytes].into(),
+            watch: None,
+            pinned_session: None,
+        };
+        self.input(Input::Submit(submission, Caller(caller, false)));
+        caller
+    }
+
+    /// A request that watches a path of so many bytes.
+    fn submit_watch(&mut self, path_bytes: usize, kind: WatchKind) -> u32 {
+        let path = format!("/{}", "p".repeat(path_bytes - 1));
+        self.submit(OpCode::GET_DATA, &path, Some(kind))
+    }
+}
+
+/// A reply of so many bytes in all, without its length in front.
+fn large_reply(xid: i32, bytes: usize) -> BytesMut {
+    frame(|out| {
+        ReplyHeader {
+            xid: Xid(xid),
+            zxid: Zxid(9),
+            err: ErrorCode::OK,
+        }
+        .encode(out);
+        out.resize(4 + bytes, 0);
+    })
+}
+
+#[test]
+fn oversized_request_fails_without_being_sent() {
+    let mut script = Script::connected(config(1));
+    let rejected = script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES - 8 + 1);
+    let (kind, outcome) = script.failure(rejected);
+    assert!(
+        matches!(
+            kind,
+            ErrorKind::RequestTooLarge {
+                bytes: 0x10_0000,
+                limit: MAX_REQUEST_BYTES
+            }
+        ) && outcome == Outcome::NotDone,
+        "{kind:?}"
+    );
+    let error = script.result(rejected).unwrap().as_ref().unwrap_err();
+    assert!(!error.is_transient());
+    let text = error.to_string();
+    for expected in ["1048576", "1048575", "jute.maxbuffer", "max_request_bytes"] {
+        assert!(text.contains(expected), "{text}");
+    }
+    assert_eq!(script.ops(), []);
+    script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES - 8);
+    assert_eq!(script.sent()[0].body.len(), MAX_REQUEST_BYTES - 8);
+    assert_eq!(script.states(), []);
+    // Nor does it wait for a connection.
+    script.disconnect();
+    let rejected = script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES);
+    assert!(matches!(
+        script.failure(rejected).0,
+        ErrorKind::RequestTooLarge { .. }
+    ));
+}
+
+#[test]
+fn watch_too_large_for_set_watches_is_rejected() {
+    let mut script = Script::connected(config(1));
+    // The read alone would fit.
+    let rejected = script.submit_watch(MAX_REQUEST_BYTES - 20, WatchKind::Data);
+    assert!(matches!(
+        script.failure(rejected),
+        (ErrorKind::RequestTooLarge { .. }, Outcome::NotDone)
+    ));
+    for length in [MAX_REQUEST_BYTES - 40, MAX_REQUEST_BYTES - 41, 200_000, 3] {
+        let caller = script.submit_watch(length, WatchKind::Persistent);
+        let xid = script.sent()[0].xid;
+        script.receive(&reply(xid, 9, ErrorCode::OK));
+        assert!(script.result(caller).unwrap().is_ok());
+    }
+    // A batch ends before a path that would make it too long.
+    script.disconnect();
+    script.attach(SESSION);
+    let sent = script.sent();
+    let lengths: Vec<_> = sent.iter().map(|request| 8 + request.body.len()).collect();
+    assert!(
+        lengths.iter().all(|length| *length <= MAX_REQUEST_BYTES),
+        "{lengths:?}"
+    );
+    let mut paths = 0;
+    for request in &sent {
+        let mut reader = Reader::new(&request.body, "SetWatches2");
+        let set_watches = SetWatches2::decode(&mut reader).unwrap();
+        paths += set_watches.persistent_watches.unwrap().len();
+    }
+    assert_eq!(paths, 4);
+}
+
+#[test]
+fn oversized_credentials_are_rejected_and_not_stored() {
+    let mut script = Script::connected(config(1));
+    let add = |script: &mut Script, caller: u32, bytes: usize| {
+        script.input(Input::AddAuth {
+            scheme: "digest".to_owned(),
+            auth: Bytes::from(vec![b'a'; bytes]).into(),
+            slot: Caller(caller, false),
+        });
+    };
+    let max_bytes = MAX_REQUEST_BYTES - 8 - 12 - "digest".len();
+    add(&mut script, 50, max_bytes + 1);
+    assert!(matches!(
+        script.failure(50),
+        (ErrorKind::RequestTooLarge { .. }, Outcome::NotDone)
+    ));
+    add(&mut script, 51, max_bytes);
+    script.disconnect();
+    script.attach(SESSION);
+    let sent = script.sent();
+    assert_eq!(sent.len(), 1);
+    assert_eq!(sent[0].body.len(), MAX_REQUEST_BYTES - 8);
+}
+
+#[test]
+fn oversized_reply_fails_only_its_own_request() {
+    for chunk_bytes in [1 << 22, 100_000, 7_001] {
+        let mut script = Script::connected(config(1));
+        let read = script.submit(OpCode::GET_CHILDREN2, "/a", None);
+        let write = script.submit(OpCode::MULTI, "/a", None);
+        let last = script.submit(OpCode::EXISTS, "/a", None);
+        let mut bytes = large_reply(1, MAX_REPLY_BYTES + 1);
+        bytes.extend_from_slice(&large_reply(2, MAX_REPLY_BYTES + 500));
+        bytes.extend_from_slice(&reply(3, 9, ErrorCode::OK));
+        let mut buffer = BytesMut::new();
+        for chunk in bytes.chunks(chunk_bytes) {
+            buffer.extend_from_slice(chunk);
+            script.input(Input::Received(&mut buffer));
+            assert!(buffer.len() < 20, "{} bytes are kept", buffer.len());
+        }
+        let (kind, outcome) = script.failure(read);
+        assert!(
+            matches!(kind, ErrorKind::ReplyTooLarge { bytes, limit: MAX_REPLY_BYTES } if *bytes == MAX_REPLY_BYTES + 1),
+            "{kind:?}"
+        );
+        assert_eq!(outcome, Outcome::Done);
+        let error = script.result(read).unwrap().as_ref().unwrap_err();
+        assert!(!error.is_transient());
+        assert!(error.to_string().contains("max_reply_bytes"), "{error}");
+        // A failed transaction is answered with the same header.
+        assert_eq!(script.failure(write).1, Outcome::Unknown);
+        assert!(script.result(last).unwrap().is_ok());
+        assert_eq!(script.states(), []);
+    }
+}
+
+#[test]
+fn oversized_reply_leaves_no_watch() {
+    let mut script = Script::connected(config(1));
+    let caller = script.submit(OpCode::GET_CHILDREN2, "/a", Some(WatchKind::Child));
+    script.sent();
+    script.receive(&large_reply(1, MAX_REPLY_BYTES + 1));
+    assert!(matches!(
+        script.failure(caller).0,
+        ErrorKind::ReplyTooLarge { .. }
+    ));
+    assert_eq!(script.ops(), [OpCode::REMOVE_WATCHES]);
+    script.disconnect();
+    script.attach(SESSION);
+    assert_eq!(script.ops(), []);
+}
+
+#[test]
+fn oversized_event_is_reported_as_gap() {
+    let mut script = Script::connected(config(1));
+    script.watch(OpCode::ADD_WATCH, "/", WatchKind::Recursive, ErrorCode::OK);
+    let path = format!("/{}", "p".repeat(MAX_REPLY_BYTES));
+    script.receive(&event(EventType::NODE_CREATED, &path));
+    let gap = (
+        EventType::NONE,
+        KeeperState::SYNC_CONNECTED,
+        "/".to_owned(),
+        false,
+    );
+    assert_eq!(script.events(), [gap]);
+    assert_eq!(script.states(), []);
+}
+
+/// A slow line, not a dead one.
+#[test]
+fn slow_large_reply_keeps_connection_alive() {
+    for length in [MAX_REPLY_BYTES, MAX_REPLY_BYTES + 1] {
+        let mut script = Script::connected(config(1));
+        let caller = script.submit(OpCode::GET_CHILDREN2, "/a", None);
+        script.sent();
+        let bytes = large_reply(1, length);
+        let mut buffer = BytesMut::new();
+        let mut pings = 0;
+        for chunk in bytes.chunks(bytes.len() / 30) {
+            script.advance(T / 2);
+            pings += script.ops().len();
+            buffer.extend_from_slice(chunk);
+            script.input(Input::Received(&mut buffer));
+        }
+        assert_eq!(script.states(), []);
+        assert!(script.result(caller).is_some());
+        assert!(pings > 30, "the session is kept all the while: {pings}");
+        // Once it is there, pings are expected to be answered again.
+        for _ in 0..pings {
+            script.receive(&reply(-2, 0, ErrorCode::OK));
+        }
+        script.advance(T);
+        assert_eq!(
+            script.states(),
+            [SessionState::Suspended { session: SESSION }]
+        );
+    }
+}
+
+/// Each answer to a ping proves what its own ping does, however many were sent while a long frame was coming.
+#[test]
+fn fs_k3_ping_replies_delayed_by_large_reply_count_from_send_time() {
+    let mut script = Script::connected(config(1));
+    script.submit(OpCode::GET_CHILDREN2, "/a", None);
+    script.sent();
+    let bytes = large_reply(1, MAX_REPLY_BYTES);
+    let mut buffer = BytesMut::new();
+    let mut pings = Vec::new();
+    for chunk in bytes.chunks(bytes.len() / 30) {
+        script.advance(T / 2);
+        pings.extend(script.ops().iter().map(|_| script.now));
+        buffer.extend_from_slice(chunk);
+        script.input(Input::Received(&mut buffer));
+    }
+    let last = pings.len() - 10;
+    for (index, at) in pings.into_iter().enumerate() {
+        // The last ones take their time: the client goes on to ask.
+        script.advance(if index < last { 0 } else { T / 4 });
+        script.receive(&reply(-2, 0, ErrorCode::OK));
+        let safety_deadline = script.core.safety_deadline().unwrap();
+        assert!(
+            safety_deadline <= Time(at + T),
+            "{safety_deadline:?} for a ping of {at}"
+        );
+    }
+}
+
+/// How the last request failed, in words.
+fn last_error_text(script: &Script) -> String {
+    let error = script.result(script.callers).unwrap().as_ref().unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::ConnectionLost));
+    error.to_string()
+}
+
+#[test]
+fn connection_lost_error_includes_reason_and_hint() {
+    let mut script = Script::connected(config(1));
+    script.submit_bytes(OpCode::SET_DATA, 500_000);
+    script.disconnect();
+    let text = last_error_text(&script);
+    for expected in ["unplugged", "set_data of 500008 bytes", "jute.maxbuffer"] {
+        assert!(text.contains(expected), "{text}");
+    }
+    script.attach(SESSION);
+    script.submit(OpCode::EXISTS, "/a", None);
+    script.disconnect();
+    assert_eq!(
+        last_error_text(&script),
+        "exists \"/a\": connection lost: unplugged (outcome unknown)"
+    );
+    // The client's own reasons, too.
+    script.attach(SESSION);
+    script.submit(OpCode::EXISTS, "/a", None);
+    script.receive(&reply(99, 9, ErrorCode::OK));
+    assert!(
+        last_error_text(&script).contains("out of turn"),
+        "{}",
+        last_error_text(&script)
+    );
+}
+
+#[test]
+fn session_expired_error_distinguishes_server_and_local_expiry() {
+    for (by_server, expected) in [(true, "a server says so"), (false, "no server was heard")] {
+        let mut script = Script::connected(config(1));
+        script.disconnect();
+        let caller = script.submit_pinned(SESSION, OpCode::EXISTS, "/a");
+        if by_server {
+            script.start_handshake();
+            script.receive(&connect_response(SessionId(0), 0, false));
+        } else {
+            script.advance(T * 4 / 3);
+        }
+        let error = script.result(caller).unwrap().as_ref().unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::SessionExpired));
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn failed_handshake_error_suggests_likely_cause() {
+    let mut script = Script::new(Config {
+        connection_timeout_ms: 500,
+        ..config(1)
+    });
+    let responses: [(&[u8], &str); 3] = [
+        (b"", "maxClientCnxns"),
+        (b"\x15\x03\x01\x00\x02\x02\x46", "TLS"),
+        (b"HTTP/1.1 400 Bad Request\r\n", "HTTP"),
+    ];
+    for (response, expected) in responses {
+        let caller = script.submit(OpCode::EXISTS, "/a", None);
+        script.start_handshake();
+        if response.is_empty() {
+            script.disconnect();
+        } else {
+            script.receive(response);
+        }
+        // Nobody answers the attempts after this one: its reason stays.
+        while script.result(caller).is_none() {
+            script.now = script.core.next_deadline().unwrap().0;
+            script.tick();
+        }
+        let (kind, _) = script.failure(caller);
+        let ErrorKind::Unreachable(reason) = kind else {
+            panic!("{kind:?}");
+        };
+        assert!(reason.contains(expected), "{reason}");
+        script.log.clear();
+        script.disconnect();
+    }
+}

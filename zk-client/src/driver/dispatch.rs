@@ -1,0 +1,91 @@
+//! Does what the core decided, in its order: answers, events, states, connections. No decision of its own.
+
+use std::time::Duration;
+
+use crate::core::{Output, ServerReply};
+
+use super::mailbox::{RawReply, Registration};
+use super::{Connection, Driver};
+
+impl Driver {
+    /// Does what the core decided, in its order.
+    pub(super) fn dispatch(&mut self) {
+        while let Some(output) = self.core.poll_output() {
+            if !matches!(output, Output::Reply(..)) {
+                // Whoever sees what comes after an answer can see the answer.
+                self.requests.send_replies(&mut self.replies);
+            }
+            match output {
+                Output::Reply(slot, result) => {
+                    let result = result.map(|reply| self.raw_reply(reply));
+                    self.replies.push((slot, result));
+                }
+                Output::Event {
+                    watcher,
+                    event,
+                    last,
+                } => self.publisher.sinks.notify(watcher, event, last),
+                Output::State(state) => {
+                    self.publisher.liveness.set_timeout(self.core.timeout_ms());
+                    // A state with a session finds its moments there; that a session is over stays known until the
+                    // state says so.
+                    if state.session_id().is_some() {
+                        self.publish_deadlines();
+                    }
+                    let reason = self.core.loss_reason();
+                    self.publisher
+                        .publish(state, self.core.session_credentials(), reason);
+                    if state.session_id().is_none() {
+                        self.publish_deadlines();
+                    }
+                }
+                Output::Connect { .. } | Output::Probe { .. } if self.shutting_down => {}
+                Output::Connect { host, timeout_ms } => {
+                    self.received.clear();
+                    let timeout = Duration::from_millis(timeout_ms);
+                    let name = self.hosts[host].clone();
+                    tracing::debug!(host = %name, "connecting");
+                    let connecting = self.connector.open(name, timeout, self.attempts);
+                    self.attempts = self.attempts.wrapping_add(1);
+                    self.connection = Connection::Connecting(connecting);
+                }
+                Output::Disconnect { writes_lost } => {
+                    if writes_lost {
+                        self.publisher.liveness.record_loss();
+                    }
+                    self.connection = Connection::None;
+                    self.probe = None;
+                    self.received.clear();
+                }
+                Output::ConnectionTimedOut => self.publisher.liveness.record_loss(),
+                Output::Probe { host } => {
+                    let (connector, name) = (self.connector.clone(), self.hosts[host].clone());
+                    self.probe = Some(Box::pin(async move { (host, connector.probe(name).await) }));
+                }
+                Output::Terminated { confirmed } => {
+                    self.publisher.credentials.send_replace(None);
+                    self.publisher.liveness.set_close_confirmed(confirmed);
+                    self.close_waiters.clear();
+                }
+            }
+        }
+        self.requests.send_replies(&mut self.replies);
+    }
+
+    fn raw_reply(&mut self, reply: ServerReply) -> RawReply {
+        let registration = reply.watcher.map(|watcher| {
+            let (registration, sink) =
+                Registration::new(watcher.clone(), self.control_sender.clone());
+            self.publisher.sinks.add(&watcher, sink);
+            Box::new(registration)
+        });
+        RawReply {
+            zxid: reply.zxid,
+            xid: reply.xid,
+            session: reply.session,
+            code: reply.code,
+            body: reply.body,
+            registration,
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Results of background work whose caller may have been cancelled.
+
+use zk_client::Client;
+
+use crate::error::Error;
+
+/// A result on its way to a caller. If it is dropped first, its error becomes a
+/// [background error](Client::background_errors).
+#[derive(Debug)]
+pub(crate) struct BackgroundResult(Option<(Client, &'static str, Error)>);
+
+impl BackgroundResult {
+    /// `context` describes the failure in the log.
+    pub(crate) fn new(client: &Client, context: &'static str, result: Result<(), Error>) -> Self {
+        Self(result.err().map(|error| (client.clone(), context, error)))
+    }
+
+    pub(crate) fn into_result(mut self) -> Result<(), Error> {
+        self.0.take().map_or(Ok(()), |(_, _, error)| Err(error))
+    }
+}
+
+impl Drop for BackgroundResult {
+    fn drop(&mut self) {
+        if let Some((client, context, error)) = self.0.take() {
+            client.report_background_error(context, error);
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! Random histories of a server, its watches and the connection to it, against what the server has in the end.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use zk_client::{EventKind, SessionId, Stat, WatchedEvent, ZPath, ZPathBuf, Zxid};
+
+use super::diff::TreeDiff;
+use super::node::CachedNode;
+use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
+use super::tree::Tree;
+
+/// Nodes by path.
+type Nodes = BTreeMap<String, Stat>;
+
+/// This client may not read nodes of this name.
+const UNREADABLE_NAME: &str = "x";
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Creates, writes or deletes a node.
+    Write { path: usize, kind: u8 },
+    /// Sends the next question.
+    SendRequest,
+    /// The server answers one.
+    Serve,
+    /// An event arrives.
+    DeliverEvent,
+    /// An answer arrives, behind the events that the server sent before.
+    DeliverReply,
+    /// Marks what is known to have happened.
+    Mark,
+    /// The connection is lost. So many writes happen before the next one.
+    Disconnect(Vec<(usize, u8)>),
+    /// Somebody looks at the tree, and keeps that.
+    Snapshot,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    // Those further up are written more often, or there would be little below them.
+    let path = || (0..100_usize).prop_map(|number| number * number);
+    let write = || (path(), 0..5_u8);
+    prop_oneof![
+        6 => write().prop_map(|(path, kind)| Step::Write { path, kind }),
+        5 => Just(Step::SendRequest),
+        5 => Just(Step::Serve),
+        5 => Just(Step::DeliverEvent),
+        5 => Just(Step::DeliverReply),
+        1 => Just(Step::Mark),
+        1 => proptest::collection::vec(write(), 0..5).prop_map(Step::Disconnect),
+        1 => Just(Step::Snapshot),
+    ]
+}
+
+/// The top, and three levels of two names.
+fn paths() -> Vec<String> {
+    let mut paths = vec!["/top".to_owned()];
+    for level in 0..3 {
+        let parents: Vec<_> = paths
+            .iter()
+            .filter(|path| path.matches('/').count() == level + 1)
+            .cloned()
+            .collect();
+        for parent in parents {
+            paths.extend(["a", UNREADABLE_NAME].map(|name| format!("{parent}/{name}")));
+        }
+    }
+    paths
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').unwrap().0
+}
+
+fn is_unreadable(path: &str) -> bool {
+    path.ends_with(UNREADABLE_NAME)
+}
+
+/// A watch that tells once: of data or of children, known to the client with this answer.
+type Watch = (String, bool, usize);
+
+struct Server {
+    mode: WatchMode,
+    /// Whether events name their transaction.
+    events_have_zxid: bool,
+    zxid: i64,
+    nodes: Nodes,
+    watches: Vec<Watch>,
+    /// Events, and the number of the answer with which their watch is known.
+    events: Vec<(WatchedEvent, usize)>,
+}
+
+impl Server {
+    fn write(&mut self, path: &str, kind: u8, notify: bool) {
+        self.zxid += 1;
+        let zxid = Zxid(self.zxid);
+        let is_top = path == "/top";
+        let has_parent = is_top || self.nodes.contains_key(parent(path));
+        let has_children = self.nodes.keys().any(|other| parent(other) == path);
+        let event = match (self.nodes.get_mut(path), kind) {
+            (None, _) if has_parent => {
+                let stat = Stat {
+                    czxid: zxid,
+                    mzxid: zxid,
+                    pzxid: zxid,
+                    ..Stat::default()
+                };
+                self.nodes.insert(path.to_owned(), stat);
+                EventKind::Created
+            }
+            (Some(stat), 0 | 1) => {
+                stat.mzxid = zxid;
+                EventKind::DataChanged
+            }
+            (Some(_), _) if !has_children => {
+                self.nodes.remove(path);
+                EventKind::Deleted
+            }
+            _ => return,
+        };
+        if let Some(parent_stat) = self
+            .nodes
+            .get_mut(parent(path))
+            .filter(|_| event != EventKind::DataChanged)
+        {
+            parent_stat.pzxid = zxid;
+            parent_stat.num_children += if event == EventKind::Created { 1 } else { -1 };
+        }
+        if !notify {
+            return;
+        }
+        let make_event = |path: &str, kind| {
+            let mut event = WatchedEvent::gap(ZPathBuf::new(path).unwrap());
+            event.kind = kind;
+            event.zxid = self.events_have_zxid.then_some(zxid);
+            event
+        };
+        if self.mode == WatchMode::Persistent {
+            if !is_unreadable(path) {
+                self.events.push((make_event(path, event), 0));
+            }
+            return;
+        }
+        let events = &mut self.events;
+        self.watches
+            .retain(|(watched, is_child_watch, reply_index)| {
+                let kind = match is_child_watch {
+                    false if watched == path => event,
+                    true if watched == path && event == EventKind::Deleted => event,
+                    true if watched == parent(path) && event != EventKind::DataChanged => {
+                        EventKind::ChildrenChanged
+                    }
+                    _ => return true,
+                };
+                events.push((make_event(watched, kind), *reply_index));
+                false
+            });
+    }
+
+    /// `number` is that of the answer.
+    fn read(&mut self, request: &ReadRequest, reply_index: usize) -> ReadReply {
+        let mut watch = |path: &str, is_child_watch| {
+            if self.mode == WatchMode::Oneshot {
+                self.watches
+                    .push((path.to_owned(), is_child_watch, reply_index));
+            }
+        };
+        let readable = |path: &String| {
+            self.nodes
+                .get(path)
+                .copied()
+                .filter(|_| !is_unreadable(path))
+        };
+        match request {
+            ReadRequest::Sync => ReadReply::Sync,
+            ReadRequest::Nodes(paths) => ReadReply::Nodes(
+                paths
+                    .iter()
+                    .map(|path| {
+                        let stat = readable(path);
+                        // Where the topmost node is missing somebody waits for it.
+                        if stat.is_some() || path == "/top" {
+                            watch(path, false);
+                        }
+                        stat.map(|stat| (stat, Bytes::from(stat.mzxid.0.to_string())))
+                    })
+                    .collect(),
+            ),
+            ReadRequest::Children(path) => ReadReply::Children(readable(path).map(|_| {
+                watch(path, true);
+                let children = self.nodes.keys().filter(|other| parent(other) == path);
+                // In no order.
+                let names = children
+                    .rev()
+                    .map(|child| child[path.len() + 1..].to_owned());
+                names.collect()
+            })),
+        }
+    }
+
+    /// What the client can know of.
+    fn visible_nodes(&self, depth: usize) -> Nodes {
+        let is_visible = |path: &str| {
+            let names = path.matches('/').count();
+            names <= depth + 1 && !path.split('/').any(|name| name == UNREADABLE_NAME)
+        };
+        let nodes = self.nodes.iter().filter(|(path, _)| is_visible(path));
+        nodes.map(|(path, stat)| (path.clone(), *stat)).collect()
+    }
+}
+
+struct Model {
+    server: Server,
+    paths: Vec<String>,
+    depth: usize,
+    planner: ReadPlanner,
+    tree: Tree,
+    requests: VecDeque<ReadRequest>,
+    /// With the number of events that the server sent before.
+    replies: VecDeque<(ReadReply, usize)>,
+    /// How many questions the server has answered, and how many of the answers have arrived.
+    served: usize,
+    delivered_replies: usize,
+    delivered_events: BTreeSet<usize>,
+    /// Marks, with what the server had, and its last transaction.
+    marks: Vec<(u64, Nodes, i64)>,
+    /// What somebody has kept, and what that was.
+    snapshot: Option<(Tree, Vec<NodeVersion>)>,
+}
+
+impl Model {
+    fn new(
+        mode: WatchMode,
+        events_have_zxid: bool,
+        depth: usize,
+        keep_replaced: bool,
+        batch_size: usize,
+    ) -> Self {
+        let server = Server {
+            mode,
+            events_have_zxid,
+            zxid: 0,
+            nodes: Nodes::new(),
+            watches: Vec::new(),
+            events: Vec::new(),
+        };
+        let tree = Tree::new(ZPath::new("/top").unwrap());
+        let mut planner = ReadPlanner::new(depth, keep_replaced, batch_size);
+        planner.rescan(&tree, mode);
+        Self {
+            server,
+            paths: paths(),
+            depth,
+            planner,
+            tree,
+            requests: VecDeque::new(),
+            replies: VecDeque::new(),
+            served: 0,
+            delivered_replies: 0,
+            delivered_events: BTreeSet::new(),
+            marks: Vec::new(),
+            snapshot: None,
+        }
+    }
+
+    /// Takes the first event that can be heard, of the first so many; says whether there was one.
+    fn deliver_event(&mut self, before: usize) -> bool {
+        let events = self.server.events[..before].iter().enumerate();
+        let mut events = events.filter(|(index, (_, reply_index))| {
+            !self.delivered_events.contains(index) && *reply_index <= self.delivered_replies
+        });
+        let Some((index, (event, _))) = events.next() else {
+            return false;
+        };
+        self.planner.on_event(&mut self.tree, event);
+        self.delivered_events.insert(index);
+        true
+    }
+
+    fn deliver_reply(&mut self) -> bool {
+        let Some((reply, before)) = self.replies.pop_front() else {
+            return false;
+        };
+        while self.deliver_event(before) {}
+        self.planner.on_reply(&mut self.tree, reply);
+        self.delivered_replies += 1;
+        true
+    }
+
+    fn serve(&mut self) -> bool {
+        let Some(request) = self.requests.pop_front() else {
+            return false;
+        };
+        self.served += 1;
+        let reply = self.server.read(&request, self.served);
+        self.replies.push_back((reply, self.server.events.len()));
+        true
+    }
+
+    fn send_request(&mut self) -> bool {
+        let request = self.planner.next_request();
+        self.requests.extend(request.clone());
+        request.is_some()
+    }
+
+    fn step(&mut self, step: Step) {
+        match step {
+            Step::Write { path, kind } => {
+                self.server
+                    .write(&self.paths[path * self.paths.len() / 10_000], kind, true)
+            }
+            Step::SendRequest => drop(self.send_request()),
+            Step::Serve => drop(self.serve()),
+            Step::DeliverEvent => drop(self.deliver_event(self.server.events.len())),
+            Step::DeliverReply => drop(self.deliver_reply()),
+            Step::Mark => {
+                let visible = self.server.visible_nodes(self.depth);
+                self.marks
+                    .push((self.planner.mark(), visible, self.server.zxid));
+            }
+            Step::Disconnect(writes) => self.disconnect(writes),
+            Step::Snapshot => {
+                self.check_snapshot();
+                self.snapshot = Some((self.tree.clone(), nodes(&self.tree)));
+            }
+        }
+        self.check_marks();
+    }
+
+    fn disconnect(&mut self, writes: Vec<(usize, u8)>) {
+        self.planner.on_disconnect();
+        assert!(!self.planner.is_live());
+        let notify = self.server.mode == WatchMode::Oneshot;
+        for (path, kind) in writes {
+            self.server
+                .write(&self.paths[path * self.paths.len() / 10_000], kind, notify);
+        }
+        if notify {
+            // The client asks again what has no answer. Its watches are set again, and those whose nodes have changed tell so first.
+            self.planner.on_reconnect();
+            return;
+        }
+        self.requests.clear();
+        self.replies.clear();
+        self.server.events.clear();
+        self.delivered_events.clear();
+        self.planner.rescan(&self.tree, self.server.mode);
+    }
+
+    /// When a mark is reached nothing is older than it was then.
+    fn check_marks(&mut self) {
+        let (planner, tree) = (&self.planner, &self.tree);
+        let now = &self.server.nodes;
+        self.marks.retain(|(mark, at_mark, zxid)| {
+            if !planner.has_reached(*mark) {
+                return true;
+            }
+            for (path, stat) in at_mark {
+                match tree.get(path) {
+                    Some(entry) => assert!(entry.record.stat().mzxid >= stat.mzxid, "{path}"),
+                    None => {
+                        let is_gone = now.get(path).is_none_or(|now| now.czxid != stat.czxid);
+                        assert!(is_gone, "{path} is missing");
+                    }
+                }
+            }
+            for (path, created, _) in nodes(tree) {
+                assert!(
+                    at_mark.contains_key(&path) || created > *zxid,
+                    "{path} was gone"
+                );
+            }
+            false
+        });
+    }
+
+    /// What is different from the last time leads from there to here.
+    fn check_snapshot(&mut self) {
+        let Some((before, snapshot_nodes)) = self.snapshot.take() else {
+            return;
+        };
+        assert_eq!(
+            nodes(&before),
+            snapshot_nodes,
+            "what somebody has kept never changes"
+        );
+        let diff = TreeDiff::between(&before, &self.tree);
+        let node = |node: &CachedNode| {
+            let stat = node.stat();
+            (node.path().to_string(), stat.czxid.0, stat.mzxid.0)
+        };
+        let mut known: BTreeSet<_> = snapshot_nodes.into_iter().collect();
+        for deleted in &diff.deleted {
+            assert!(known.remove(&node(deleted)), "{deleted:?}");
+            let prefix = format!("{}/", deleted.path());
+            assert!(!known.iter().any(|(path, ..)| path.starts_with(&prefix)));
+        }
+        for (old, new) in &diff.upserted {
+            match old {
+                Some(old) => assert!(known.remove(&node(old)) && old.path() == new.path()),
+                None => {
+                    let path = new.path().to_string();
+                    assert!(!known.iter().any(|(known, ..)| *known == path));
+                    let parent = parent(&path);
+                    assert!(parent.is_empty() || known.iter().any(|(known, ..)| known == parent));
+                }
+            }
+            assert!(known.insert(node(new)));
+        }
+        assert!(known.into_iter().eq(BTreeSet::from_iter(nodes(&self.tree))));
+    }
+
+    /// Lets everything arrive. Then the tree is the server's.
+    fn drain_and_check(&mut self) {
+        let events = self.server.events.len();
+        while self.send_request()
+            || self.serve()
+            || self.deliver_reply()
+            || self.deliver_event(events)
+        {}
+        self.check_marks();
+        assert!(self.marks.is_empty() && self.planner.is_live());
+        let visible = self.server.visible_nodes(self.depth).into_iter();
+        let visible: Vec<_> = visible
+            .map(|(path, stat)| (path, stat.czxid.0, stat.mzxid.0))
+            .collect();
+        let mut actual = nodes(&self.tree);
+        actual.sort();
+        assert_eq!(actual, visible);
+        assert_eq!(self.tree.len(), visible.len());
+        for (_, entry) in self.tree.walk() {
+            let mzxid = entry.record.stat().mzxid.0.to_string();
+            assert_eq!(entry.record.data(), mzxid.as_bytes());
+        }
+        self.check_snapshot();
+    }
+}
+
+/// Path, czxid and mzxid.
+type NodeVersion = (String, i64, i64);
+
+fn nodes(tree: &Tree) -> Vec<NodeVersion> {
+    let nodes = tree.walk().map(|(prefix, entry)| {
+        let stat = entry.record.stat();
+        assert_eq!(stat.ephemeral_owner, SessionId(0));
+        (
+            format!("{prefix}{}", entry.record.name()),
+            stat.czxid.0,
+            stat.mzxid.0,
+        )
+    });
+    nodes.collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(200, 1000), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn cache_converges_to_server_for_any_history(
+        steps in proptest::collection::vec(step(), 0..150),
+        is_oneshot: bool,
+        events_have_zxid: bool,
+        depth in prop_oneof![Just(usize::MAX - 1), 0..3_usize],
+        keep_replaced: bool,
+        batch_size in 1..4_usize,
+    ) {
+        let mode = if is_oneshot { WatchMode::Oneshot } else { WatchMode::Persistent };
+        let mut model = Model::new(mode, events_have_zxid, depth, keep_replaced, batch_size);
+        for step in steps {
+            model.step(step);
+        }
+        model.drain_and_check();
+    }
+}

@@ -1,0 +1,87 @@
+//! Many one-shot watches, of which any may tell something.
+//!
+//! A watch that tells nothing costs nothing: only those that were woken are asked.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::{future::Future as _, pin::Pin};
+
+use zk_client::{OneshotWatch, WatchedEvent};
+
+/// Dropping this removes the watches.
+#[derive(Default)]
+pub(crate) struct OneshotWatches {
+    watches: Vec<Option<OneshotWatch>>,
+    /// Places of `watches` that are free.
+    free_slots: Vec<usize>,
+    woken: Arc<Mutex<WakeQueue>>,
+}
+
+#[derive(Default)]
+struct WakeQueue {
+    slots: Vec<usize>,
+    waker: Option<Waker>,
+}
+
+/// Wakes one watch.
+struct SlotWaker(usize, Arc<Mutex<WakeQueue>>);
+
+impl Wake for SlotWaker {
+    fn wake(self: Arc<Self>) {
+        let waker = {
+            let mut woken = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+            woken.slots.push(self.0);
+            woken.waker.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl OneshotWatches {
+    pub(crate) fn push(&mut self, watch: OneshotWatch) {
+        let slot = self.free_slots.pop().unwrap_or(self.watches.len());
+        match self.watches.get_mut(slot) {
+            Some(free) => *free = Some(watch),
+            None => self.watches.push(Some(watch)),
+        }
+        // It may have told already.
+        Waker::from(Arc::new(SlotWaker(slot, Arc::clone(&self.woken)))).wake();
+    }
+
+    /// The next event of any. Never ready while there is no watch.
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
+        loop {
+            let slot = {
+                let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+                match woken.slots.pop() {
+                    Some(slot) => slot,
+                    None => {
+                        woken.waker = Some(cx.waker().clone());
+                        return Poll::Pending;
+                    }
+                }
+            };
+            let Some(watch) = &mut self.watches[slot] else {
+                // Another wake-up of one that has told.
+                continue;
+            };
+            let waker = Waker::from(Arc::new(SlotWaker(slot, Arc::clone(&self.woken))));
+            if let Poll::Ready(event) = Pin::new(watch).poll(&mut Context::from_waker(&waker)) {
+                self.watches[slot] = None;
+                self.free_slots.push(slot);
+                return Poll::Ready(event);
+            }
+        }
+    }
+}
+
+impl fmt::Debug for OneshotWatches {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OneshotWatches")
+            .field("watches", &(self.watches.len() - self.free_slots.len()))
+            .finish_non_exhaustive()
+    }
+}

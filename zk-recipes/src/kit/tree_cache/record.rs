@@ -1,0 +1,206 @@
+//! A node in one piece of memory: its name, its metadata and its data.
+//!
+//! Of the eleven numbers of a [`Stat`] most nodes have two that say something, and the others follow from these: a node that was never
+//! written again, for example, has one zxid and one time. So only those are kept that do not follow, each in as few bytes as it needs.
+
+use std::fmt;
+use std::sync::Arc;
+
+use zk_client::{SessionId, Stat, Zxid};
+
+/// The name with its length, two bytes that say which numbers follow, these numbers, and the data.
+#[derive(Clone)]
+pub(crate) struct Record(Arc<[u8]>);
+
+impl Record {
+    /// `data` is copied: what was received is not kept.
+    pub(crate) fn new(name: &str, stat: &Stat, data: &[u8]) -> Self {
+        let mut bytes = Vec::with_capacity(32 + name.len() + data.len());
+        put_varint(&mut bytes, name.len() as u64);
+        bytes.extend_from_slice(name.as_bytes());
+        let mask_offset = bytes.len();
+        bytes.extend_from_slice(&[0; 2]);
+        let mut mask = 0_u16;
+        let defaults = default_fields(stat.czxid.0, stat.ctime, data.len());
+        for (index, (value, default)) in stat_to_fields(stat).into_iter().zip(defaults).enumerate()
+        {
+            if value != default {
+                mask |= 1 << index;
+                put_varint(&mut bytes, value.cast_unsigned());
+            }
+        }
+        bytes[mask_offset..mask_offset + 2].copy_from_slice(&mask.to_le_bytes());
+        bytes.extend_from_slice(data);
+        Self(bytes.into())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        let (name, _) = self.split_name();
+        std::str::from_utf8(name).expect("it was made of a name")
+    }
+
+    pub(crate) fn stat(&self) -> Stat {
+        self.decode().0
+    }
+
+    pub(crate) fn data(&self) -> &[u8] {
+        self.decode().1
+    }
+
+    /// Whether both are the same piece of memory.
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// The name, and what is behind it.
+    fn split_name(&self) -> (&[u8], &[u8]) {
+        let mut rest = &*self.0;
+        let length = take_varint(&mut rest);
+        rest.split_at(length as usize)
+    }
+
+    fn decode(&self) -> (Stat, &[u8]) {
+        let (_, rest) = self.split_name();
+        let (mask, mut rest) = rest.split_at(2);
+        let mask = u16::from_le_bytes([mask[0], mask[1]]);
+        let mut fields = [None; STAT_FIELDS];
+        for (index, value) in fields.iter_mut().enumerate() {
+            if mask & (1 << index) != 0 {
+                *value = Some(take_varint(&mut rest).cast_signed());
+            }
+        }
+        let [czxid, ctime, ..] = fields.map(Option::unwrap_or_default);
+        let defaults = default_fields(czxid, ctime, rest.len());
+        let mut values = defaults;
+        for (value, stored) in values.iter_mut().zip(fields) {
+            *value = stored.unwrap_or(*value);
+        }
+        (fields_to_stat(values), rest)
+    }
+}
+
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record")
+            .field("name", &self.name())
+            .field("stat", &self.stat())
+            .field("data", &self.data().len())
+            .finish()
+    }
+}
+
+const STAT_FIELDS: usize = 11;
+
+fn stat_to_fields(stat: &Stat) -> [i64; STAT_FIELDS] {
+    [
+        stat.czxid.0,
+        stat.ctime,
+        stat.mzxid.0,
+        stat.mtime,
+        stat.pzxid.0,
+        stat.ephemeral_owner.0,
+        stat.version.into(),
+        stat.cversion.into(),
+        stat.aversion.into(),
+        stat.num_children.into(),
+        stat.data_length.into(),
+    ]
+}
+
+/// What the numbers are unless something is kept: those of a node that was created and left alone.
+fn default_fields(czxid: i64, ctime: i64, bytes: usize) -> [i64; STAT_FIELDS] {
+    [0, 0, czxid, ctime, czxid, 0, 0, 0, 0, 0, bytes as i64]
+}
+
+fn fields_to_stat(fields: [i64; STAT_FIELDS]) -> Stat {
+    let [
+        czxid,
+        ctime,
+        mzxid,
+        mtime,
+        pzxid,
+        owner,
+        version,
+        cversion,
+        aversion,
+        children,
+        bytes,
+    ] = fields;
+    // Each was one before.
+    let to_i32 = |number: i64| number as i32;
+    Stat {
+        czxid: Zxid(czxid),
+        mzxid: Zxid(mzxid),
+        ctime,
+        mtime,
+        version: to_i32(version),
+        cversion: to_i32(cversion),
+        aversion: to_i32(aversion),
+        ephemeral_owner: SessionId(owner),
+        data_length: to_i32(bytes),
+        num_children: to_i32(children),
+        pzxid: Zxid(pzxid),
+    }
+}
+
+/// Seven bits in a byte, the lowest first; the eighth says that more follow.
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+/// Takes what [`put_varint`] has put there.
+fn take_varint(bytes: &mut &[u8]) -> u64 {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let Some((byte, rest)) = bytes.split_first() else {
+            break;
+        };
+        *bytes = rest;
+        number |= u64::from(byte & 0x7f) << shift;
+        if *byte < 0x80 {
+            break;
+        }
+    }
+    number
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Many numbers are the same in most nodes.
+    fn field_value() -> impl Strategy<Value = i64> {
+        prop_oneof![Just(0), Just(7), Just(0x1_0000_0007), any::<i64>()]
+    }
+
+    proptest! {
+        #[test]
+        fn record_round_trips_name_stat_and_data(
+            name in ".{0,200}",
+            fields in proptest::array::uniform11(field_value()),
+            data in proptest::collection::vec(any::<u8>(), 0..300),
+        ) {
+            let stat = fields_to_stat(fields);
+            let record = Record::new(&name, &stat, &data);
+            prop_assert_eq!(record.name(), name);
+            prop_assert_eq!(record.stat(), stat);
+            prop_assert_eq!(record.data(), data);
+        }
+    }
+
+    #[test]
+    fn unmodified_node_has_small_encoding_overhead() {
+        let (czxid, ctime) = (0x7_0001_86a0, 1_700_000_000_000);
+        let defaults = default_fields(czxid, ctime, 100);
+        let mut fields = defaults;
+        (fields[0], fields[1]) = (czxid, ctime);
+        let record = Record::new("n000012345", &fields_to_stat(fields), &[7; 100]);
+        assert!(record.0.len() <= 10 + 100 + 15, "{}", record.0.len());
+    }
+}

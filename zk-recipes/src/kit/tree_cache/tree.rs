@@ -1,0 +1,413 @@
+//! Nodes below a path, as a value: a copy costs nothing and never changes.
+//!
+//! Copies share what is the same in both. The children of a node are in *pieces* of some hundred, in the order of their names; whoever
+//! changes a child while there is a copy copies its piece, and the lists of pieces on the way down to it. Without a copy everything is
+//! changed in place. Nothing here goes down by recursion, for a path may have many thousand names.
+
+use std::sync::Arc;
+
+use zk_client::ZPath;
+
+use super::record::Record;
+
+/// The most children in a piece: with 100,000 children there are as many pieces.
+const MAX_CHUNK_ENTRIES: usize = 256;
+
+/// A node and its place.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) record: Record,
+    /// `None` without children.
+    pub(crate) children: Option<Arc<Dir>>,
+}
+
+/// The children of a node: at least one.
+#[derive(Clone, Debug)]
+pub(crate) struct Dir {
+    /// What stands before the names of the children in their paths.
+    pub(crate) prefix: Arc<str>,
+    /// None is empty.
+    pub(crate) chunks: Vec<Arc<Vec<Entry>>>,
+}
+
+/// A path, and the node there with all below it, if there is one.
+#[derive(Clone, Debug)]
+pub(crate) struct Tree {
+    /// What stands before the name of the topmost node.
+    prefix: Arc<str>,
+    name: Arc<str>,
+    root: Option<Entry>,
+    len: usize,
+}
+
+impl Tree {
+    /// Without a node.
+    pub(crate) fn new(root: ZPath<'_>) -> Self {
+        let name = root.name().unwrap_or("");
+        let prefix = &root.as_str()[..root.as_str().len() - name.len()];
+        Self {
+            prefix: prefix.into(),
+            name: name.into(),
+            root: None,
+            len: 0,
+        }
+    }
+
+    pub(crate) fn prefix(&self) -> &Arc<str> {
+        &self.prefix
+    }
+
+    pub(crate) fn root(&self) -> Option<&Entry> {
+        self.root.as_ref()
+    }
+
+    /// Where the topmost node is, if there is one.
+    pub(crate) fn path(&self) -> String {
+        [&*self.prefix, &*self.name].concat()
+    }
+
+    /// How many nodes there are.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The names from the topmost node down to `path`; `None` if that is not below it.
+    pub(crate) fn components<'p>(
+        &self,
+        path: &'p str,
+    ) -> Option<impl Iterator<Item = &'p str> + use<'p>> {
+        let relative = path.strip_prefix(&*self.prefix)?;
+        let relative = relative.strip_prefix(&*self.name)?;
+        let is_in_tree = relative.is_empty() || relative.starts_with('/') || self.name.is_empty();
+        is_in_tree.then(|| relative.split('/').filter(|name| !name.is_empty()))
+    }
+
+    pub(crate) fn get(&self, path: &str) -> Option<&Entry> {
+        self.find(path).map(|(_, entry)| entry)
+    }
+
+    /// The node, and what stands before its name.
+    pub(crate) fn find(&self, path: &str) -> Option<(&Arc<str>, &Entry)> {
+        let mut found = (&self.prefix, self.root.as_ref()?);
+        for name in self.components(path)? {
+            let dir = found.1.children.as_ref()?;
+            found = (&dir.prefix, dir.get(name)?);
+        }
+        Some(found)
+    }
+
+    fn get_mut(&mut self, path: &str) -> Option<&mut Entry> {
+        // Before anything is copied.
+        self.get(path)?;
+        let names = self.components(path)?;
+        let mut entry = self.root.as_mut()?;
+        for name in names {
+            entry = Arc::make_mut(entry.children.as_mut()?).get_mut(name)?;
+        }
+        Some(entry)
+    }
+
+    /// Puts a node at `path`, in place of the one that is there. Children stay if it is the same node, and go with a former one. Does
+    /// nothing where there is no parent.
+    pub(crate) fn set(&mut self, path: &str, make: impl FnOnce(&str) -> Record) {
+        if let Some(entry) = self.get_mut(path) {
+            let record = make(entry.record.name());
+            if entry.record.stat().czxid == record.stat().czxid {
+                entry.record = record;
+                return;
+            }
+            self.remove(path);
+            return self.add(path, record);
+        }
+        let name = path.rsplit_once('/').map_or("", |(_, name)| name);
+        self.add(path, make(name));
+    }
+
+    fn add(&mut self, path: &str, record: Record) {
+        let entry = Entry {
+            record,
+            children: None,
+        };
+        match self.parent(path) {
+            None if self.components(path).is_some() => {
+                self.root = Some(entry);
+                self.len += 1;
+            }
+            None => {}
+            Some(parent) => {
+                let Some(parent_entry) = self.get_mut(parent) else {
+                    return;
+                };
+                let dir = parent_entry.children.get_or_insert_with(|| {
+                    Arc::new(Dir {
+                        prefix: child_path(parent, "").into(),
+                        chunks: Vec::new(),
+                    })
+                });
+                Arc::make_mut(dir).insert(entry);
+                self.len += 1;
+            }
+        }
+    }
+
+    /// The path above; `None` for the topmost one, and for those that are not here.
+    pub(crate) fn parent<'p>(&self, path: &'p str) -> Option<&'p str> {
+        self.components(path)?.next()?;
+        let (parent, _) = path.rsplit_once('/')?;
+        Some(if parent.is_empty() { "/" } else { parent })
+    }
+
+    /// Removes a node with all below it, and says whether there was one.
+    pub(crate) fn remove(&mut self, path: &str) -> bool {
+        let removed = match self.parent(path) {
+            None if self.components(path).is_some() => self.root.take(),
+            None => None,
+            Some(_) if self.get(path).is_none() => None,
+            Some(parent) => {
+                let name = path.rsplit_once('/').map_or("", |(_, name)| name);
+                self.get_mut(parent).and_then(|parent_entry| {
+                    let dir = Arc::make_mut(parent_entry.children.as_mut()?);
+                    let removed = dir.remove(name);
+                    if dir.chunks.is_empty() {
+                        parent_entry.children = None;
+                    }
+                    removed
+                })
+            }
+        };
+        let Some(removed) = removed else {
+            return false;
+        };
+        self.len -= 1 + Walk::descendants(&removed).count();
+        true
+    }
+
+    /// All nodes, each before those below it, and children in the order of their names.
+    pub(crate) fn walk(&self) -> impl Iterator<Item = (&Arc<str>, &Entry)> {
+        let root = self.root.iter().map(|root| (&self.prefix, root));
+        root.chain(self.root.iter().flat_map(Walk::descendants))
+    }
+}
+
+/// The path of a child.
+pub(crate) fn child_path(parent: &str, name: &str) -> String {
+    let slash = if parent.ends_with('/') { "" } else { "/" };
+    [parent, slash, name].concat()
+}
+
+impl Dir {
+    /// The piece and the place of a name: where it is, or where it belongs.
+    fn find(&self, name: &str) -> (usize, Result<usize, usize>) {
+        let after = self.chunks.partition_point(|chunk| {
+            let first = chunk.first().expect("no piece is empty");
+            first.record.name() <= name
+        });
+        let chunk_index = after.saturating_sub(1);
+        let index = self.chunks.get(chunk_index).map_or(Err(0), |chunk| {
+            chunk.binary_search_by(|entry| entry.record.name().cmp(name))
+        });
+        (chunk_index, index)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&Entry> {
+        match self.find(name) {
+            (chunk, Ok(index)) => Some(&self.chunks[chunk][index]),
+            _ => None,
+        }
+    }
+
+    fn get_mut(&mut self, name: &str) -> Option<&mut Entry> {
+        match self.find(name) {
+            (chunk, Ok(index)) => Some(&mut Arc::make_mut(&mut self.chunks[chunk])[index]),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.chunks.iter().flat_map(|chunk| chunk.iter())
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        let (chunk_index, index) = self.find(entry.record.name());
+        let (Ok(index) | Err(index)) = index;
+        let is_last = chunk_index + 1 >= self.chunks.len();
+        let Some(chunk) = self.chunks.get_mut(chunk_index) else {
+            self.chunks.push(Arc::new(vec![entry]));
+            return;
+        };
+        if chunk.len() < MAX_CHUNK_ENTRIES {
+            Arc::make_mut(chunk).insert(index, entry);
+        } else if is_last && index == MAX_CHUNK_ENTRIES {
+            // Names that come in their order leave full pieces behind.
+            self.chunks.push(Arc::new(vec![entry]));
+        } else {
+            let first = Arc::make_mut(chunk);
+            let mut second = first.split_off(MAX_CHUNK_ENTRIES / 2);
+            match index.checked_sub(MAX_CHUNK_ENTRIES / 2) {
+                Some(index) => second.insert(index, entry),
+                None => first.insert(index, entry),
+            }
+            self.chunks.insert(chunk_index + 1, Arc::new(second));
+        }
+    }
+
+    fn remove(&mut self, name: &str) -> Option<Entry> {
+        let (chunk_index, Ok(index)) = self.find(name) else {
+            return None;
+        };
+        let chunk = Arc::make_mut(&mut self.chunks[chunk_index]);
+        let removed = chunk.remove(index);
+        if chunk.is_empty() {
+            self.chunks.remove(chunk_index);
+        } else if chunk.len() < MAX_CHUNK_ENTRIES / 4 {
+            self.merge_chunks(chunk_index);
+        }
+        Some(removed)
+    }
+
+    /// Puts a small piece and the next one, or the one before, into one, if that is small enough.
+    fn merge_chunks(&mut self, chunk_index: usize) {
+        let first = chunk_index.min(self.chunks.len().saturating_sub(2));
+        let Some([one, next]) = self.chunks.get(first..first + 2) else {
+            return;
+        };
+        if one.len() + next.len() <= MAX_CHUNK_ENTRIES / 2 {
+            let merged = one.iter().chain(&**next).cloned().collect();
+            self.chunks[first] = Arc::new(merged);
+            self.chunks.remove(first + 1);
+        }
+    }
+
+    /// The names of the children that are not among `names`, which are sorted.
+    pub(crate) fn missing_in(&self, names: &[String]) -> Vec<String> {
+        let gone = self.entries().filter(|entry| {
+            let name = entry.record.name();
+            let is_listed = names
+                .binary_search_by(|listed| (**listed).cmp(name))
+                .is_ok();
+            !is_listed
+        });
+        gone.map(|entry| entry.record.name().to_owned()).collect()
+    }
+}
+
+impl Drop for Dir {
+    /// Without recursion.
+    fn drop(&mut self) {
+        let mut stack = std::mem::take(&mut self.chunks);
+        while let Some(chunk) = stack.pop() {
+            for entry in Arc::into_inner(chunk).into_iter().flatten() {
+                if let Some(mut dir) = entry.children.and_then(Arc::into_inner) {
+                    stack.append(&mut dir.chunks);
+                }
+            }
+        }
+    }
+}
+
+/// Goes through the nodes below one.
+struct Walk<'t> {
+    levels: Vec<Level<'t>>,
+}
+
+/// What is left of the children of a node.
+struct Level<'t> {
+    prefix: &'t Arc<str>,
+    /// Of the piece that it is at.
+    entries: &'t [Entry],
+    chunks: &'t [Arc<Vec<Entry>>],
+}
+
+impl<'t> Walk<'t> {
+    fn descendants(entry: &'t Entry) -> Self {
+        let mut walk = Self { levels: Vec::new() };
+        walk.push_children(entry);
+        walk
+    }
+
+    fn push_children(&mut self, entry: &'t Entry) {
+        self.levels.extend(entry.children.as_ref().map(|dir| Level {
+            prefix: &dir.prefix,
+            entries: &[],
+            chunks: &dir.chunks,
+        }));
+    }
+}
+
+impl<'t> Iterator for Walk<'t> {
+    type Item = (&'t Arc<str>, &'t Entry);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let level = self.levels.last_mut()?;
+            if let Some((entry, rest)) = level.entries.split_first() {
+                level.entries = rest;
+                let found = (level.prefix, entry);
+                self.push_children(entry);
+                return Some(found);
+            }
+            match level.chunks.split_first() {
+                Some((chunk, rest)) => (level.entries, level.chunks) = (chunk, rest),
+                None => drop(self.levels.pop()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zk_client::Stat;
+
+    use super::*;
+
+    fn set(tree: &mut Tree, path: &str) {
+        tree.set(path, |name| Record::new(name, &Stat::default(), b""));
+    }
+
+    fn names(tree: &Tree) -> Vec<&str> {
+        tree.walk().map(|(_, entry)| entry.record.name()).collect()
+    }
+
+    #[test]
+    fn children_stay_sorted_across_chunk_splits_and_merges() {
+        let number = |i: usize| i * 7_919 % 10_000;
+        let name = |number: usize| format!("{number:04}");
+        let mut tree = Tree::new(ZPath::ROOT);
+        set(&mut tree, "/");
+        for i in 0..10_000 {
+            set(&mut tree, &format!("/{}", name(number(i))));
+        }
+        let before = tree.clone();
+        let all: Vec<_> = (0..10_000).map(name).collect();
+        assert_eq!(names(&tree)[1..], all);
+        for i in 0..9_900 {
+            assert!(tree.remove(&format!("/{}", name(number(i)))));
+        }
+        let mut remaining: Vec<_> = (9_900..10_000).map(|i| name(number(i))).collect();
+        remaining.sort();
+        assert_eq!(names(&tree)[1..], remaining);
+        assert_eq!((tree.len(), before.len()), (101, 10_001));
+        assert_eq!(names(&before)[1..], all);
+        // A hundred nodes are not spread over as many pieces as ten thousand.
+        let dir = tree.root().unwrap().children.as_ref().unwrap();
+        assert!(dir.chunks.len() < 10, "{}", dir.chunks.len());
+    }
+
+    /// A path may be deeper than a stack.
+    #[test]
+    fn dropping_deep_tree_does_not_overflow_stack() {
+        let mut tree = Tree::new(ZPath::ROOT);
+        let mut path = String::from("/");
+        set(&mut tree, &path);
+        for level in 1..600 {
+            path.push_str(if level == 1 { "a" } else { "/a" });
+            set(&mut tree, &path);
+        }
+        assert_eq!((names(&tree).len(), tree.len()), (600, 600));
+        let work = move || drop(tree);
+        let thread = std::thread::Builder::new()
+            .stack_size(32 * 1024)
+            .spawn(work);
+        thread.unwrap().join().unwrap();
+    }
+}

@@ -1,0 +1,486 @@
+//! An item that a consumer has: how it gets it, and what becomes of it.
+//!
+//! A node can hold several items, which are handed out one by one under one claim. Whoever is done with one takes it out of the node, and
+//! with the last one the node goes. [The module page](super) says what must hold.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, mpsc, watch};
+
+use zk_client::{CreateMode, ErrorCode, Multi, Outcome, QuorumHeartbeat, Stat};
+use zk_proto::{SessionId, ZPathBuf, Zxid};
+
+use super::claim_nodes::{ClaimNodes, CreateError};
+use super::delivery::Delivery;
+use super::envelope;
+use super::names::ItemKey;
+use super::prefetch_buffer::PrefetchBuffer;
+use super::store::{ItemStore, NewItem, create_path};
+use crate::error::{Error, ErrorKind};
+use crate::guard::GuardWatcher;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::child_path;
+use crate::kit::commit_marker::{CommitProof, commit};
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::hold::HoldWatcher;
+use crate::kit::hold_state::{HoldState, LossReason};
+use crate::kit::node::ANY_VERSION;
+
+/// What an error says to whoever has lost an item. Nobody acquires one.
+pub(super) const REDELIVERY_HINT: &str = "the item is delivered again if it is in the queue still";
+
+/// What all claims of one consumer share.
+#[derive(Clone, Debug)]
+pub(super) struct Claimer {
+    pub(super) store: Arc<ItemStore>,
+    pub(super) connection: ConnectionMonitor,
+    /// Takes claims that nobody needs any more.
+    pub(super) release_tx: mpsc::UnboundedSender<ClaimRelease>,
+}
+
+/// A claim that is to be given back.
+#[derive(Debug)]
+pub(super) struct ClaimRelease {
+    pub(super) key: ItemKey,
+    nodes: ClaimNodes,
+    session: SessionId,
+    token: Zxid,
+    /// Whether the user has seen the item.
+    pub(super) was_delivered: bool,
+}
+
+/// How an attempt to get an item ended.
+#[derive(Debug)]
+pub(super) enum ClaimResult {
+    /// One for each item in the node.
+    Claimed(Vec<Delivery>),
+    /// Another consumer has it.
+    Contended(ItemKey),
+    /// It was left in the queue because no caller is waiting for it.
+    NoWaiter(ItemKey),
+    /// It is not there any more.
+    Gone(ItemKey),
+    /// It is nothing to work on for this consumer, and this is why: for each item in the node.
+    Invalid(ItemKey, Vec<Error>),
+}
+
+impl Claimer {
+    /// Claims an item, and reads it.
+    pub(super) async fn claim(
+        self,
+        key: ItemKey,
+        session: SessionId,
+    ) -> Result<ClaimResult, AttemptError> {
+        let client = self.store.client.with_session(session);
+        let item_path = self.store.item_path(&key);
+        let nodes = ClaimNodes::new(self.store.lock_path.as_path(), &key.name);
+        let mut connection = self.connection.clone();
+        let mut stale_tokens = None;
+        let (token, mut read) = loop {
+            connection.mark_seen();
+            // Sent in this order: one round trip for both.
+            let create = nodes.create(&client, stale_tokens.as_deref());
+            let (created, read) = tokio::join!(biased; create, client.get_data(&item_path).send());
+            match created {
+                Ok(Some(token)) => break (token, read),
+                Ok(None) if read.is_err_and(|error| error.is_no_node()) => {
+                    return Ok(ClaimResult::Gone(key));
+                }
+                Ok(None) => return Ok(ClaimResult::Contended(key)),
+                Err(CreateError::NoLockPath) => create_path(&client, &self.store.lock_path).await?,
+                Err(CreateError::StaleOwner) => match nodes.stale_tokens(&client).await {
+                    Ok(tokens) => stale_tokens = tokens,
+                    Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => {
+                        return Ok(ClaimResult::Contended(key));
+                    }
+                    Err(error) => return Err(error.into()),
+                },
+                // The reply was lost. If the claim was created, it ends with the session.
+                Err(CreateError::Failed(_)) if connection.state().session() != Some(session) => {
+                    return Err(connection.state().into());
+                }
+                Err(CreateError::Failed(error)) => return Err(error.into()),
+            }
+        };
+        let heartbeat = client.quorum_heartbeat();
+        if !client.wait_until_safe(session).await {
+            return Err(connection.state().into());
+        }
+        let claim = Claim {
+            _heartbeat: Some(heartbeat),
+            nodes,
+            claimer: self,
+            key,
+            session,
+            token,
+            state: watch::Sender::new(HoldState::Held),
+            was_delivered: AtomicBool::new(false),
+            node: Mutex::default(),
+        };
+        // Repeated after a lost connection, the read may be older than the claim: whoever had the item then may be done with it.
+        if !connection.has_stayed_connected(session) {
+            read = client.get_data(&item_path).send().await;
+        }
+        let node = match read {
+            Ok(node) => node,
+            Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(claim.key.clone())),
+            Err(error) => return on_read_error(claim.key.clone(), &item_path, error),
+        };
+        // Without the buffer that it was received in.
+        claim
+            .into_deliveries(Bytes::copy_from_slice(&node.data), &node.stat)
+            .await
+    }
+
+    /// Takes an item out of the queue before it is worked on. Nobody has it if this process ends.
+    pub(super) async fn take(
+        self,
+        key: ItemKey,
+        buffer: &PrefetchBuffer,
+    ) -> Result<ClaimResult, AttemptError> {
+        let item_path = self.store.item_path(&key);
+        let read = self.store.client.get_data(&item_path).send();
+        let node = match buffer.unless_closed(read).await? {
+            Ok(node) => node,
+            Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(key)),
+            Err(error) => return on_read_error(key, &item_path, error),
+        };
+        if !buffer.has_waiting_caller().await {
+            return Ok(ClaimResult::NoWaiter(key));
+        }
+        let data = Bytes::copy_from_slice(&node.data);
+        match take_item(&self.store, &item_path, node.stat.version, &data).await? {
+            TakeResult::Taken => {}
+            TakeResult::Gone => return Ok(ClaimResult::Gone(key)),
+            TakeResult::InDoubt(error) => {
+                let errors = match self.store.decode(data) {
+                    Ok(items) => items.into_iter().map(|data| {
+                        let kind = ErrorKind::TakeOutcomeUnknown { data };
+                        Error::new(item_path.as_str(), kind)
+                    }),
+                    // Whatever it is, nobody could work on it.
+                    Err(_) => return Ok(ClaimResult::Invalid(key, vec![error])),
+                };
+                return Ok(ClaimResult::Invalid(key, errors.collect()));
+            }
+        }
+        let claim = Claim {
+            _heartbeat: None,
+            nodes: ClaimNodes::new(self.store.lock_path.as_path(), &key.name),
+            claimer: self,
+            key,
+            session: SessionId(0),
+            token: node.stat.czxid,
+            state: watch::Sender::new(HoldState::Released),
+            was_delivered: AtomicBool::new(false),
+            node: Mutex::default(),
+        };
+        claim.into_deliveries(data, &node.stat).await
+    }
+
+    /// Deletes a claim, and no other that is there instead by now.
+    pub(super) async fn release(&self, release: &ClaimRelease) {
+        let client = self.store.client.with_session(release.session);
+        let Err(failed) = release.nodes.release(&client, release.token).await else {
+            return;
+        };
+        match failed.into() {
+            // It goes with the session, or is gone.
+            AttemptError::SessionEnded | AttemptError::Closed => {}
+            cause => {
+                let context = "a claim stays until the session ends, and nobody gets its item";
+                let error = Error::from_attempt(&release.nodes.claim, cause);
+                self.store.client.report_background_error(context, error);
+            }
+        }
+    }
+}
+
+/// An item may have an access list of its own, which keeps this consumer from it and not from others.
+fn on_read_error(
+    key: ItemKey,
+    item_path: &str,
+    error: zk_client::Error,
+) -> Result<ClaimResult, AttemptError> {
+    if error.code() == Some(ErrorCode::NO_AUTH) {
+        return Ok(ClaimResult::Invalid(
+            key,
+            vec![Error::from_client(item_path, error)],
+        ));
+    }
+    Err(error.into())
+}
+
+/// What came of taking an item without a claim.
+pub(super) enum TakeResult {
+    Taken,
+    Gone,
+    /// The session ended before the answer came.
+    InDoubt(Error),
+}
+
+/// Deletes an item, so that it belongs to whoever succeeds.
+pub(super) async fn take_item(
+    store: &ItemStore,
+    item_path: &str,
+    version: i32,
+    data: &Bytes,
+) -> Result<TakeResult, AttemptError> {
+    loop {
+        let taken = store.commit_markers.commit(|multi| {
+            multi.delete(item_path).version(version);
+        });
+        let Err(error) = taken.await else {
+            return Ok(TakeResult::Taken);
+        };
+        if error.is_bad_version() {
+            return Ok(TakeResult::Gone);
+        }
+        if error.outcome() == Outcome::Unknown {
+            let data = data.clone();
+            return Ok(TakeResult::InDoubt(Error::new(
+                item_path,
+                ErrorKind::TakeOutcomeUnknown { data },
+            )));
+        }
+        if !error.is_no_node() {
+            return Err(error.into());
+        }
+        // The item's, or that of the receipts.
+        if store.client.exists(item_path).send().await?.is_none() {
+            return Ok(TakeResult::Gone);
+        }
+        store.create_paths().await?;
+    }
+}
+
+/// A node that this consumer has.
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) claimer: Claimer,
+    pub(super) key: ItemKey,
+    /// They exist only if the claim [is kept](Self::is_at_least_once).
+    nodes: ClaimNodes,
+    /// That of no session: the node was deleted before it was handed out.
+    session: SessionId,
+    /// When its node was created.
+    token: Zxid,
+    /// `GuardInner` until the node is gone, or given back.
+    state: watch::Sender<HoldState>,
+    /// Whether the user has seen an item of it.
+    pub(super) was_delivered: AtomicBool,
+    node: Mutex<ItemNode>,
+    /// `None` unless the claim is kept.
+    _heartbeat: Option<QuorumHeartbeat>,
+}
+
+/// What is in the node still.
+#[derive(Debug, Default)]
+struct ItemNode {
+    /// When it was made.
+    czxid: Zxid,
+    version: i32,
+    /// The version of the claim's token, which counts the items that are finished.
+    token_version: i32,
+    /// By their numbers.
+    items: Vec<(usize, Bytes)>,
+}
+
+impl Claim {
+    /// Makes deliveries of what was read.
+    async fn into_deliveries(self, data: Bytes, stat: &Stat) -> Result<ClaimResult, AttemptError> {
+        let items: Vec<_> = match self.claimer.store.decode(data.clone()) {
+            Ok(items) => items.into_iter().enumerate().collect(),
+            Err(reason) => {
+                *self.node.lock().await = ItemNode {
+                    czxid: stat.czxid,
+                    version: stat.version,
+                    token_version: 0,
+                    items: vec![(0, data.clone())],
+                };
+                let dead_letter = (self.claimer.store.dead_letter_path.clone(), data);
+                let moved = self.finish(0, Some(dead_letter)).await;
+                let node = self.key.name.to_string();
+                let path = self.claimer.store.path.as_str();
+                let error = match moved {
+                    Ok(()) => Error::new(path, ErrorKind::InvalidItem { node, reason }),
+                    // It is there still, or another consumer was faster.
+                    Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
+                    Err(error) => error,
+                };
+                tracing::warn!(%error, reason, "an item cannot be read");
+                return Ok(ClaimResult::Invalid(self.key.clone(), vec![error]));
+            }
+        };
+        *self.node.lock().await = ItemNode {
+            czxid: stat.czxid,
+            version: stat.version,
+            token_version: 0,
+            items: items.clone(),
+        };
+        let claim = Arc::new(self);
+        let deliveries = items.into_iter().map(|(index, data)| Delivery {
+            claim: Arc::clone(&claim),
+            index,
+            data,
+        });
+        Ok(ClaimResult::Claimed(deliveries.collect()))
+    }
+
+    /// Whether the items are in the queue until they are acknowledged.
+    pub(super) fn is_at_least_once(&self) -> bool {
+        self.session != SessionId(0)
+    }
+
+    pub(super) fn has_session_ended(&self) -> bool {
+        self.claimer.connection.state().session() != Some(self.session)
+    }
+
+    /// Takes an item out of the queue for good; with `moved`, these bytes are put below that path in the same transaction.
+    pub(super) async fn finish(
+        &self,
+        index: usize,
+        move_to: Option<(ZPathBuf, Bytes)>,
+    ) -> Result<(), Error> {
+        let store = &self.claimer.store;
+        if !self.is_at_least_once() {
+            return match move_to {
+                Some((path, data)) => self.put_removed(&path, data).await,
+                None => Ok(()),
+            };
+        }
+        let mut node = self.node.lock().await;
+        let remaining = node.items.iter().filter(|(other, _)| *other != index);
+        let remaining: Vec<_> = remaining.cloned().collect();
+        let item_path = ZPathBuf::new(store.item_path(&self.key)).expect("it was read");
+        let version = node.version;
+        let client = store.client.with_session(self.session);
+        // Item names restart when the queue is deleted and created again. A multi cannot check a
+        // czxid, so this has to be a separate read.
+        match client.exists(&item_path).send().await {
+            Ok(Some(stat)) if (stat.czxid, stat.version) == (node.czxid, version) => {}
+            Ok(_) => {
+                return Err(
+                    Error::lost(&item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT)
+                );
+            }
+            Err(error) => return Err(self.to_error(error)),
+        }
+        let write = |multi: &mut Multi<'_>| {
+            if let Some((path, data)) = &move_to {
+                let name = child_path(path.as_path(), self.key.name_prefix());
+                let _ = multi
+                    .create(name, data)
+                    .mode(CreateMode::PersistentSequential);
+            }
+            if remaining.is_empty() {
+                multi.delete(&item_path).version(version);
+                self.nodes.add_delete_ops(multi);
+            } else {
+                let data = envelope::encode(remaining.iter().map(|(_, data)| data));
+                self.nodes.add_touch_ops(multi);
+                multi.set_data(&item_path, data).version(version);
+            }
+        };
+        // Not by the claim: somebody may have deleted that, and the item is delivered again.
+        let proof = if remaining.is_empty() {
+            CommitProof::Deletes(&item_path, node.czxid)
+        } else {
+            CommitProof::Version(&self.nodes.token, Some(node.token_version))
+        };
+        let mut result = commit(&client, write, proof).await;
+        if let (Err(failed), Some((path, _))) = (&result, &move_to)
+            && failed.failed_index() == Some(0)
+            && failed.code() == Some(ErrorCode::NO_NODE)
+        {
+            let created = create_path(&client, path).await;
+            created.map_err(|error| Error::from_client(path, error))?;
+            result = commit(&client, write, proof).await;
+        }
+        match result {
+            Ok(zxid) => {
+                // Without a reply, another client may have deleted the item and left our claim.
+                if remaining.is_empty() && zxid.is_some() {
+                    self.state.send_replace(HoldState::Released);
+                }
+                node.version = version.wrapping_add(1);
+                node.token_version += 1;
+                node.items = remaining;
+                Ok(())
+            }
+            Err(failed) => Err(self.to_error(failed.error().clone())),
+        }
+    }
+
+    /// Why an item could not be taken out of the queue.
+    fn to_error(&self, error: zk_client::Error) -> Error {
+        let path = self.claimer.store.item_path(&self.key);
+        if error.is_no_node() || error.is_bad_version() {
+            return Error::lost(path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT);
+        }
+        match error.into() {
+            AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+            cause => Error::from_attempt(path, cause),
+        }
+        .with_loss_detail(&self.claimer.store.client, self.session)
+        .with_hint(REDELIVERY_HINT)
+    }
+
+    /// Puts an item that is in no queue.
+    async fn put_removed(&self, path: &ZPathBuf, data: Bytes) -> Result<(), Error> {
+        let store = &self.claimer.store;
+        if *path == store.path {
+            let name = self.key.name_prefix().into();
+            let item = store.decode(data).expect("it was encoded here");
+            let data = item.into_iter().next().unwrap_or_default();
+            // It had its place in the queue already, so it does not wait for one.
+            return store.put_ignoring_capacity(&[NewItem { name, data }]).await;
+        }
+        let failed = |error| Error::from_client(path, error);
+        loop {
+            let name = child_path(path.as_path(), self.key.name_prefix());
+            let put = store.commit_markers.commit(|multi| {
+                let mode = CreateMode::PersistentSequential;
+                let _ = multi.create(name.as_str(), &data).mode(mode);
+            });
+            match put.await {
+                Err(error) if error.is_no_node() => {
+                    create_path(&store.client, path).await.map_err(failed)?;
+                    store.create_paths().await.map_err(failed)?;
+                }
+                result => return result.map_err(failed),
+            }
+        }
+    }
+
+    pub(super) fn watcher(&self) -> GuardWatcher {
+        let store = &self.claimer.store;
+        let hold = HoldWatcher {
+            client: store.client.clone(),
+            path: self.nodes.claim.clone(),
+            session: self.session,
+            token: self.token,
+            state: self.state.subscribe(),
+            data: watch::channel((ANY_VERSION, Bytes::new())).1,
+            connection: self.claimer.connection.clone(),
+        };
+        GuardWatcher::from_hold(hold, self.nodes.fence_checks())
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if self.state.send_replace(HoldState::Released) == HoldState::Held {
+            // Without the task that takes it there is no runtime, and soon no session.
+            let _ = self.claimer.release_tx.send(ClaimRelease {
+                key: self.key.clone(),
+                nodes: self.nodes.clone(),
+                session: self.session,
+                token: self.token,
+                was_delivered: *self.was_delivered.get_mut(),
+            });
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The nodes of a claim, and the multis that create, check and delete them.
+//!
+//! Curator's claim is the ephemeral node `<lock path>/<item>`. Every consumer of the item uses that
+//! name, and a multi can check only a path and a version. Two additions, which Curator ignores,
+//! identify a claim atomically:
+//!
+//! * Our claims have version 1. Curator's always have version 0.
+//! * Each claim has a *token*, the ephemeral node `<lock path>/owner-<item>/<uuid>`. A consumer
+//!   creates the token's parent together with the claim, so it first has to delete the token of
+//!   any previous owner.
+//!
+//! So while the token exists, a claim with version 1 is the one that was created with it.
+
+use zk_client::protected::random_id;
+use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
+
+use crate::kit::children::child_path;
+use crate::kit::commit_marker::{CommitProof, commit};
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::node::ANY_VERSION;
+
+const CLAIM_VERSION: i32 = 1;
+
+#[derive(Clone, Debug)]
+pub(super) struct ClaimNodes {
+    pub(super) claim: ZPathBuf,
+    /// The token's parent. A container, so that it disappears after a crash.
+    owner: ZPathBuf,
+    pub(super) token: ZPathBuf,
+}
+
+/// Which nodes of a claim exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Existing {
+    /// The version of the claim, if it is still ours.
+    claim: Option<i32>,
+    owner: bool,
+    token: bool,
+}
+
+impl ClaimNodes {
+    /// Returns the paths for a new claim on the item with this name.
+    pub(super) fn new(lock_path: ZPath<'_>, item: &str) -> Self {
+        let join = |parent: ZPath<'_>, name: &str| {
+            ZPathBuf::new(child_path(parent, name))
+                .expect("an item's name and a UUID are valid names")
+        };
+        let owner = join(lock_path, &format!("owner-{item}"));
+        Self {
+            claim: join(lock_path, item),
+            token: join(owner.as_path(), &random_id().to_string()),
+            owner,
+        }
+    }
+
+    /// Creates the nodes and returns their czxid; `None` if another consumer has the item. `stale`
+    /// holds the [tokens](Self::stale_tokens) of a previous owner. `client` is bound to a session.
+    pub(super) async fn create(
+        &self,
+        client: &Client,
+        stale: Option<&[String]>,
+    ) -> Result<Option<Zxid>, CreateError> {
+        let data = client.default_data();
+        let write = |multi: &mut Multi<'_>| {
+            multi.create(&self.claim, &data).mode(CreateMode::Ephemeral);
+            multi.set_data(&self.claim, &data);
+            if let Some(tokens) = stale {
+                for token in tokens {
+                    multi.delete(child_path(self.owner.as_path(), token));
+                }
+                multi.delete(&self.owner);
+            }
+            multi.create(&self.owner, "").mode(CreateMode::Container);
+            multi.create(&self.token, "").mode(CreateMode::Ephemeral);
+        };
+        match commit(client, write, CommitProof::Version(&self.token, None)).await {
+            Ok(Some(zxid)) => Ok(Some(zxid)),
+            Ok(None) => {
+                let token = client.exists(&self.token).send().await;
+                Ok(token.map_err(CreateError::Failed)?.map(|stat| stat.czxid))
+            }
+            Err(failed) => match (failed.failed_index(), failed.code()) {
+                (Some(0), Some(ErrorCode::NODE_EXISTS)) => Ok(None),
+                (Some(0), Some(ErrorCode::NO_NODE)) => Err(CreateError::NoLockPath),
+                // The previous owner's ACL protects its nodes. They go with its session.
+                (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => Ok(None),
+                (Some(2..), _) if is_conflict(&failed) => Err(CreateError::StaleOwner),
+                _ => Err(CreateError::Failed(failed.into())),
+            },
+        }
+    }
+
+    /// Lists the tokens that a previous owner has left; `None` if their parent does not exist.
+    pub(super) async fn stale_tokens(
+        &self,
+        client: &Client,
+    ) -> Result<Option<Vec<String>>, zk_client::Error> {
+        match client.get_children(&self.owner).send().await {
+            Ok(children) => Ok(Some(children.names)),
+            Err(error) if error.is_no_node() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the nodes and versions that exist only while this claim is valid.
+    pub(super) fn fence_checks(&self) -> Vec<(ZPathBuf, i32)> {
+        vec![
+            (self.claim.clone(), CLAIM_VERSION),
+            (self.token.clone(), ANY_VERSION),
+        ]
+    }
+
+    /// Adds operations that fail unless this claim is valid, and increment the token's version.
+    pub(super) fn add_touch_ops(&self, multi: &mut Multi<'_>) {
+        multi.check(&self.claim).version(CLAIM_VERSION);
+        multi.set_data(&self.token, "");
+    }
+
+    /// Adds operations that delete the nodes, and fail unless this claim is valid.
+    pub(super) fn add_delete_ops(&self, multi: &mut Multi<'_>) {
+        self.add_delete_existing_ops(multi, Existing::ALL);
+    }
+
+    fn add_delete_existing_ops(&self, multi: &mut Multi<'_>, existing: Existing) {
+        if existing.token {
+            multi.delete(&self.token);
+        } else if !existing.owner {
+            multi.create(&self.owner, "");
+        }
+        // Fails if another consumer has a token.
+        multi.delete(&self.owner);
+        if let Some(version) = existing.claim {
+            multi.delete(&self.claim).version(version);
+        }
+    }
+
+    /// Deletes whatever is left of the claim with this czxid, and nothing of a later claim.
+    pub(super) async fn release(
+        &self,
+        client: &Client,
+        czxid: Zxid,
+    ) -> Result<(), zk_client::Error> {
+        let connection = ConnectionMonitor::new(client);
+        let mut existing = Existing::ALL;
+        loop {
+            let delete = || async move {
+                let mut multi = client.multi();
+                self.add_delete_existing_ops(&mut multi, existing);
+                multi.commit().await.map_err(zk_client::Error::from)
+            };
+            let Err(error) = connection.retry_on_read_only(delete).await else {
+                return Ok(());
+            };
+            connection.sync(client, self.claim.as_path()).await?;
+            let claim = client.exists(&self.claim).send().await?;
+            let current = Existing {
+                claim: claim
+                    .filter(|stat| stat.czxid == czxid)
+                    .map(|stat| stat.version),
+                owner: client.exists(&self.owner).send().await?.is_some(),
+                token: client.exists(&self.token).send().await?.is_some(),
+            };
+            if current.claim.is_none() && !current.token {
+                return Ok(());
+            }
+            if current == existing && error.outcome() == Outcome::NotDone && !error.is_transient() {
+                return Err(error);
+            }
+            existing = current;
+        }
+    }
+}
+
+impl Existing {
+    const ALL: Self = Self {
+        claim: Some(CLAIM_VERSION),
+        owner: true,
+        token: true,
+    };
+}
+
+/// Why a claim was not created.
+pub(super) enum CreateError {
+    NoLockPath,
+    /// A previous owner has left nodes, or they have changed since they were listed.
+    StaleOwner,
+    Failed(zk_client::Error),
+}
+
+fn is_conflict(failed: &MultiError) -> bool {
+    matches!(
+        failed.code(),
+        Some(ErrorCode::NODE_EXISTS | ErrorCode::NO_NODE | ErrorCode::NOT_EMPTY)
+    )
+}

@@ -1,0 +1,474 @@
+//! `QueueConsumer`: the items of a queue, one after the other. A task claims them; the user's side is a shelf on which they lie.
+//!
+//! What to claim is decided in [`backlog`](super::backlog), and how much of it in [`prefetch`](super::prefetch). Here are the reasons to look: a
+//! user who asks, an event of the queue, a claim that is given back, and time.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::Instant;
+use zk_client::{EventKind, WatchedEvent};
+use zk_proto::ZPathBuf;
+
+use super::backlog::{Backlog, Now};
+use super::claim::{ClaimRelease, ClaimResult, Claimer};
+use super::delivery::Delivery;
+use super::names::{ItemKey, to_millis};
+use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
+use super::reorder::ReorderBuffer;
+use super::store::ItemStore;
+use crate::error::Error;
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::child_path;
+use crate::kit::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
+
+/// How often to look whether other consumers have given items back, or have died. No event tells it: each consumer would have to be told of
+/// each claim of all others.
+const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The items of a queue, each as soon as it can be worked on: a stream. From `consume` of the queue.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::DistributedQueue;
+///
+/// let jobs = DistributedQueue::new(&client, "/jobs")?;
+/// jobs.put_all(["17.png", "18.png"]).await?;
+///
+/// let mut consumer = jobs.consume();
+/// for expected in ["17.png", "18.png"] {
+///     let job = consumer.next().await.ok_or("the client is closed")??;
+///     assert_eq!(job.data(), expected);
+///     job.ack().await?;
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// Errors come between the items: [`InvalidItem`](crate::ErrorKind::InvalidItem) for one that cannot be read,
+/// [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) for one that may have been taken, [`Request`](crate::ErrorKind::Request) for one that this
+/// client may not read. The stream goes on after them. It ends after an error that leaves nothing to wait for: the client is closed, or a
+/// server refuses what a consumer has to do.
+///
+/// # Several at a time
+///
+/// To work on several items at a time, take the next one before the last is acknowledged. Where the work on an item takes a few
+/// milliseconds at most, the consumer claims some items ahead, so that nobody waits for a server. What is not asked for within a second is
+/// given back, except by a consumer that [takes items first](super::DistributedQueue::consume_at_most_once). The repository's `docs/recipes.md` has
+/// a worker with four at a time, which ends with them when it is asked to stop.
+///
+/// A consumer takes the items in their order. Where several consumers are busy at the same queue, each of them begins a little behind the
+/// first item, unless that is more urgent, because all would try the same one otherwise.
+///
+/// # Cancellation
+///
+/// Dropping this gives back the items that it has not delivered; deliveries are not affected. An
+/// at-most-once consumer has to put them back in the background, which fails if the client is
+/// closed first, so end it with [`close`](Self::close). Errors that were never returned become
+/// [background errors](zk_client::Client::background_errors).
+#[derive(Debug)]
+#[must_use = "a consumer that is dropped takes nothing"]
+#[doc(alias = "BlockingQueueConsumer")]
+pub struct QueueConsumer {
+    buffer: Arc<PrefetchBuffer>,
+    at_most_once: bool,
+}
+
+impl QueueConsumer {
+    pub(super) fn start(store: &Arc<ItemStore>, at_most_once: bool) -> Self {
+        let buffer = Arc::new(PrefetchBuffer::new());
+        let (release_tx, release_rx) = mpsc::unbounded_channel();
+        let claimer = Claimer {
+            store: Arc::clone(store),
+            connection: ConnectionMonitor::new(&store.client),
+            release_tx,
+        };
+        let scope = WatchScope::recursive(store.path.clone());
+        let task = ConsumerTask {
+            backlog: Backlog::new(store.kind),
+            watch: ManagedWatch::new(store.client.clone(), scope),
+            buffer: Arc::clone(&buffer),
+            claimer,
+            release_rx,
+            at_most_once,
+            needs_listing: false,
+            last_claims_poll: Instant::now(),
+            has_warned: false,
+        };
+        let exit_guard = TaskExitGuard(Arc::clone(&buffer));
+        tokio::spawn(task.run(exit_guard));
+        Self {
+            buffer,
+            at_most_once,
+        }
+    }
+
+    pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+        self.buffer.poll(cx)
+    }
+
+    /// The next item.
+    ///
+    /// # Cancellation
+    ///
+    /// Safe. An at-most-once consumer starts a delete only while a call is waiting, so a future
+    /// that is polled once and dropped never causes one. If the call is cancelled during the
+    /// delete, the item goes to the next call or to [`close`](Self::close).
+    pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
+        let _waiter = self.at_most_once.then(|| WaiterGuard(&self.buffer));
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+
+    /// Stops taking items, and returns what would otherwise be lost: errors that
+    /// [`next`](Self::next) has not returned, and items that an at-most-once consumer has removed
+    /// from the queue but not delivered. Process those items or [requeue](Delivery::requeue) them.
+    /// Claims on prefetched items are released in the background. Afterwards `next` returns `None`.
+    ///
+    /// If a delete or a claim is in flight, this waits for its result, which needs a connection.
+    ///
+    /// # Cancellation
+    ///
+    /// Safe: call it again to get the items.
+    #[must_use = "these items are no longer in the queue"]
+    pub async fn close(&mut self) -> Vec<Result<Delivery, Error>> {
+        self.buffer.close();
+        std::future::poll_fn(|cx| self.buffer.poll_leftovers(cx)).await
+    }
+}
+
+/// Unregisters a call of `next` when it ends or is cancelled.
+struct WaiterGuard<'s>(&'s PrefetchBuffer);
+
+impl Drop for WaiterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.state().waiter = None;
+    }
+}
+
+impl futures_core::Stream for QueueConsumer {
+    type Item = Result<Delivery, Error>;
+
+    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(cx)
+    }
+}
+
+impl Drop for QueueConsumer {
+    fn drop(&mut self) {
+        self.buffer.state().is_dropped = true;
+        self.buffer.close();
+    }
+}
+
+/// The task.
+struct ConsumerTask {
+    backlog: Backlog,
+    watch: ManagedWatch,
+    buffer: Arc<PrefetchBuffer>,
+    claimer: Claimer,
+    release_rx: mpsc::UnboundedReceiver<ClaimRelease>,
+    at_most_once: bool,
+    /// The queue has to be listed.
+    needs_listing: bool,
+    /// When the claims were looked at last.
+    last_claims_poll: Instant,
+    has_warned: bool,
+}
+
+impl ConsumerTask {
+    /// `exit_guard` is dropped with the task, whatever ends it.
+    async fn run(mut self, exit_guard: TaskExitGuard) {
+        if let Err(error) = self.run_loop().await
+            && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
+        {
+            self.buffer
+                .push_error(Error::from_attempt(&self.claimer.store.path, error));
+        }
+        drop(exit_guard);
+        let Self {
+            mut claimer,
+            mut release_rx,
+            watch,
+            buffer,
+            at_most_once,
+            ..
+        } = self;
+        drop(watch);
+        // After an error the user may still take what is on the shelf.
+        while !buffer.state().is_dropped {
+            let next_idle_check = release_idle(&buffer, at_most_once);
+            tokio::select! {
+                biased;
+                Some(release) = release_rx.recv() => claimer.release(&release).await,
+                () = buffer.wake_task.notified() => {}
+                () = sleep(next_idle_check) => {}
+            }
+        }
+        for error in buffer
+            .take_errors()
+            .into_iter()
+            .filter(|error| !error.is_closed())
+        {
+            let context = "a queue consumer was dropped before it returned this error";
+            claimer.store.client.report_background_error(context, error);
+        }
+        for delivery in buffer.drain() {
+            delivery.release_undelivered().await;
+        }
+        // Each delivery has a sender. When the last one is gone, so is this task.
+        claimer.release_tx = mpsc::unbounded_channel().0;
+        while let Some(release) = release_rx.recv().await {
+            claimer.release(&release).await;
+        }
+    }
+
+    async fn run_loop(&mut self) -> Result<(), AttemptError> {
+        let mut wait = Some(Duration::ZERO);
+        loop {
+            let buffer = Arc::clone(&self.buffer);
+            tokio::select! {
+                biased;
+                () = buffer.wake_task.notified() => {}
+                event = std::future::poll_fn(|cx| self.watch.poll_next(cx)) => {
+                    self.on_event(event.ok_or(AttemptError::Closed)??);
+                }
+                Some(release) = self.release_rx.recv() => self.release_claims(release).await,
+                () = sleep(wait) => {}
+            }
+            if let Ok(release) = self.release_rx.try_recv() {
+                self.release_claims(release).await;
+            }
+            self.drain_events()?;
+            if buffer.state().is_closed {
+                return Ok(());
+            }
+            if self.needs_listing {
+                self.list_items().await?;
+            }
+            let has_demand = buffer.has_demand();
+            if has_demand
+                && self.last_claims_poll.elapsed() >= CLAIMS_POLL_INTERVAL
+                && self.backlog.has_foreign_claims()
+            {
+                self.poll_claims().await?;
+            }
+            let exhausted_at = self.fill_buffer().await?;
+            // After `fill_buffer`, so that the timer covers what it prefetched.
+            let next_idle_check = release_idle(&buffer, self.at_most_once);
+            let should_poll_claims = has_demand && self.backlog.has_foreign_claims();
+            let next_claims_poll = should_poll_claims
+                .then(|| CLAIMS_POLL_INTERVAL.saturating_sub(self.last_claims_poll.elapsed()));
+            // Measured from the same instant, or an item that became due since would get no timer.
+            let next_available = exhausted_at.and_then(|now| self.backlog.next_available_in(now));
+            wait = [next_idle_check, next_claims_poll, next_available]
+                .into_iter()
+                .flatten()
+                .min();
+        }
+    }
+
+    fn now(&self) -> Now {
+        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        Now {
+            wall_ms: to_millis(wall.unwrap_or_default()),
+            monotonic: self.buffer.now(),
+        }
+    }
+
+    /// Takes in what has come already.
+    fn drain_events(&mut self) -> Result<(), AttemptError> {
+        let mut noop_cx = Context::from_waker(Waker::noop());
+        while let Poll::Ready(event) = self.watch.poll_next(&mut noop_cx) {
+            self.on_event(event.ok_or(AttemptError::Closed)??);
+        }
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: WatchedEvent) {
+        let prefix = child_path(self.claimer.store.path(), "");
+        let name = event.path.as_str().strip_prefix(&prefix);
+        let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
+        match (event.kind, name) {
+            (EventKind::Gap, _) => self.needs_listing = true,
+            (EventKind::Created, Some(name)) => self.backlog.on_added(name),
+            (EventKind::Deleted, Some(name)) => self.backlog.on_removed(name),
+            _ => {}
+        }
+    }
+
+    /// Gives back a claim, and all others that wait for it, in one round trip.
+    async fn release_claims(&mut self, first: ClaimRelease) {
+        let mut in_flight = JoinSet::new();
+        let mut next = Some(first);
+        while let Some(release) = next {
+            let claimer = self.claimer.clone();
+            in_flight.spawn(async move {
+                claimer.release(&release).await;
+                release
+            });
+            next = self.release_rx.try_recv().ok();
+        }
+        while let Some(joined) = in_flight.join_next().await {
+            if let Some(release) = join_output(joined) {
+                let now = self.now();
+                self.backlog
+                    .on_released(release.key, release.was_delivered, now);
+            }
+        }
+    }
+
+    async fn list_items(&mut self) -> Result<(), AttemptError> {
+        let store = Arc::clone(&self.claimer.store);
+        let names = list_children(&self.buffer, &store, &store.path).await?;
+        self.needs_listing = false;
+        if let (Some(child), false) = (self.backlog.on_listed(&names), self.has_warned) {
+            self.has_warned = true;
+            tracing::warn!(path = %store.path, child, "a child that is no item is ignored");
+        }
+        Ok(())
+    }
+
+    async fn poll_claims(&mut self) -> Result<(), AttemptError> {
+        let store = Arc::clone(&self.claimer.store);
+        let names = list_children(&self.buffer, &store, &store.lock_path).await?;
+        self.last_claims_poll = Instant::now();
+        self.backlog.on_claims_listed(&names);
+        Ok(())
+    }
+
+    /// Claims as many items as the user wants. If there are too few, returns when none was available.
+    async fn fill_buffer(&mut self) -> Result<Option<Now>, AttemptError> {
+        loop {
+            let now = self.buffer.now();
+            let mut wanted = self.buffer.state().demand(now);
+            if self.at_most_once {
+                // What nobody has asked for would be lost with this process.
+                wanted = wanted.min(1) * usize::from(self.buffer.state().waiter.is_some());
+            }
+            if wanted == 0 {
+                return Ok(None);
+            }
+            let random = fastrand::u32(..) as usize;
+            let now = self.now();
+            let next = self.backlog.reserve(wanted, now, random);
+            if next.is_empty() {
+                return Ok(Some(now));
+            }
+            self.claim(next).await?;
+        }
+    }
+
+    async fn claim(&mut self, keys: Vec<ItemKey>) -> Result<(), AttemptError> {
+        let mut connection = self.claimer.connection.clone();
+        let connected = self
+            .buffer
+            .unless_closed(connection.wait_connected())
+            .await?;
+        let ConnectionState::Connected(session) = connected else {
+            return Err(AttemptError::Closed);
+        };
+        let mut reorder = ReorderBuffer::new(&keys);
+        let mut attempts = JoinSet::new();
+        for key in keys {
+            let (claimer, at_most_once) = (self.claimer.clone(), self.at_most_once);
+            let buffer = Arc::clone(&self.buffer);
+            attempts.spawn(async move {
+                let attempt = if at_most_once {
+                    claimer.take(key.clone(), &buffer).await
+                } else {
+                    claimer.claim(key.clone(), session).await
+                };
+                (key, attempt)
+            });
+        }
+        let (mut won, mut contended) = (0, 0);
+        let mut failure = None;
+        while let Some(attempt) = attempts.join_next().await {
+            let Some((key, mut attempt)) = join_output(attempt) else {
+                return Err(AttemptError::Closed);
+            };
+            let claimed = match &mut attempt {
+                Ok(ClaimResult::Claimed(deliveries)) => std::mem::take(deliveries),
+                _ => Vec::new(),
+            };
+            let ready = reorder.complete(&key, claimed);
+            if !ready.is_empty() {
+                self.buffer.push(ready);
+            }
+            match attempt {
+                Ok(ClaimResult::Claimed(_)) => won += 1,
+                Ok(ClaimResult::Contended(key)) => {
+                    contended += 1;
+                    self.backlog.on_contended(key);
+                }
+                Ok(ClaimResult::NoWaiter(key)) => {
+                    let now = self.now();
+                    self.backlog.on_released(key, false, now);
+                }
+                Ok(ClaimResult::Gone(key)) => self.backlog.remove(&key),
+                Ok(ClaimResult::Invalid(key, errors)) => {
+                    self.backlog.remove(&key);
+                    for error in errors {
+                        self.buffer.push_error(error);
+                    }
+                }
+                // It is tried again in the next session.
+                Err(AttemptError::SessionEnded) => {
+                    let now = self.now();
+                    self.backlog.on_released(key, false, now);
+                }
+                // The others go on: a claim whose answer nobody waits for would stay as long as the session.
+                Err(error) => failure = Some(error),
+            }
+        }
+        self.backlog.adjust_spread(won, contended);
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+/// Gives back prefetched items that the user has not taken, and returns when to check again.
+fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration> {
+    // An item that was already taken out of the queue would lose its place.
+    if at_most_once {
+        None
+    } else {
+        buffer.release_idle()
+    }
+}
+
+/// Sleeps forever on `None`.
+async fn sleep(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => tokio::time::sleep(duration).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The names of the children; there are none where the path is missing.
+async fn list_children(
+    buffer: &PrefetchBuffer,
+    store: &ItemStore,
+    path: &ZPathBuf,
+) -> Result<Vec<String>, AttemptError> {
+    let list = store.client.get_children(path).send();
+    match buffer.unless_closed(list).await? {
+        Ok(children) => Ok(children.names),
+        Err(error) if error.is_no_node() => Ok(Vec::new()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// What a task has returned; `None` if the runtime ends.
+pub(super) fn join_output<T>(result: Result<T, JoinError>) -> Option<T> {
+    match result.map_err(JoinError::try_into_panic) {
+        Ok(value) => Some(value),
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => None,
+    }
+}

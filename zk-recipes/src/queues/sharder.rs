@@ -1,0 +1,514 @@
+//! `QueueSharder`: one queue made of several, for more items than one path can have.
+//!
+//! Each child of the path is a queue, a *shard*. A task knows them and counts their items from time to time. One of all sharders of a path,
+//! the one that leads, makes a new shard when all are full.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use zk_client::protected::random_id;
+use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
+
+use super::builder::{Queue, QueueBuilder};
+use super::consumer::QueueConsumer;
+use super::delivery::Delivery;
+use super::store::create_path;
+use crate::error::{Error, ErrorKind};
+use crate::kit::attempt_error::AttemptError;
+use crate::kit::children::child_path;
+use crate::kit::client_views::with_unlimited_retry;
+use crate::leader::LeaderLatch;
+
+/// Several queues of one kind that are used as one. It uses the same nodes as Curator's `QueueSharder`.
+///
+/// A server answers with the names of all items of a queue at once. Java clients take 1 MB of them by default, which is some 50,000 names, and
+/// this one [64 MiB](zk_client::ClientBuilder::max_reply_bytes). A queue that may grow beyond that needs shards, or
+/// [`max_items`](QueueBuilder::max_items): nobody could consume it any more.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::{DistributedQueue, QueueSharder};
+///
+/// let jobs = QueueSharder::<DistributedQueue>::builder(&client, "/jobs").start()?;
+/// jobs.queue().await?.put("17.png").await?;
+///
+/// let mut consumer = jobs.consume(); // of all shards
+/// let job = consumer.next().await.ok_or("the client is closed")??;
+/// job.ack().await?;
+/// # Ok(()) }
+/// ```
+///
+/// Each child of the path is a shard, except those that lead to the paths of the leader and of the claims. There is no order between the
+/// shards. Java programs must use `<path>-locks/<shard>` as the `lockPath` of each queue, and
+/// `<path>-leader` as the path of the leader, unless the [builder](Self::builder) says otherwise.
+///
+/// A clone is the same instance. When the last one is dropped, the task ends; consumers and queues go on.
+pub struct QueueSharder<Q> {
+    shared: Arc<SharderInner<Q>>,
+}
+
+struct SharderInner<Q> {
+    path: ZPathBuf,
+    shards: watch::Receiver<Shards<Q>>,
+    threshold: u32,
+    /// The task ends with it.
+    _shutdown_guard: watch::Receiver<()>,
+}
+
+/// What the task knows.
+#[derive(Clone)]
+struct Shards<Q> {
+    list: Vec<Shard<Q>>,
+    /// Why no more is known.
+    error: Option<Error>,
+}
+
+#[derive(Clone)]
+struct Shard<Q> {
+    queue: Q,
+    /// How many items it had when they were counted last.
+    item_count: u32,
+}
+
+impl<Q> Clone for QueueSharder<Q> {
+    fn clone(&self) -> Self {
+        let shared = Arc::clone(&self.shared);
+        Self { shared }
+    }
+}
+
+impl<Q> fmt::Debug for QueueSharder<Q> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueSharder")
+            .field("path", &self.shared.path)
+            .field("shards", &self.shared.shards.borrow().list.len())
+            .finish_non_exhaustive()
+    }
+}
+
+#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+impl<Q: Queue> QueueSharder<Q> {
+    /// For the queues below this path.
+    pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueSharderBuilder<Q> {
+        let path = path.into_path();
+        QueueSharderBuilder {
+            client: client.clone(),
+            lock_path: format!("{path}-locks"),
+            leader_path: format!("{path}-leader"),
+            path: path.into_owned(),
+            threshold: 10_000,
+            max_queues: 10,
+            interval: Duration::from_secs(30),
+            queue: std::marker::PhantomData,
+        }
+    }
+
+    /// The path below which the shards are.
+    pub fn path(&self) -> ZPath<'_> {
+        self.shared.path.as_path()
+    }
+
+    /// A shard to put items into: any of those that are not full, or any if all are. Ask again now and then.
+    ///
+    /// # Errors
+    ///
+    /// [`Closed`](ErrorKind::Closed). [`Request`](ErrorKind::Request): no shard is known yet, and a server refuses to tell or to make one.
+    ///
+    /// # Cancellation
+    ///
+    /// Safe.
+    #[doc(alias = "getQueue")]
+    pub async fn queue(&self) -> Result<Q, Error> {
+        let mut shards = self.shared.shards.clone();
+        let is_ready = |shards: &Shards<Q>| !shards.list.is_empty() || shards.error.is_some();
+        let Ok(shards) = shards.wait_for(is_ready).await else {
+            return Err(Error::new(self.shared.path.as_str(), ErrorKind::Closed));
+        };
+        let random = fastrand::u32(..) as usize;
+        match choose(&shards.list, self.shared.threshold, random) {
+            Some(shard) => Ok(shard.queue.clone()),
+            None => Err(shards.error.clone().expect("there is one, or an error")),
+        }
+    }
+
+    /// All shards that are known.
+    #[doc(alias("getQueuePaths", "getShardQty"))]
+    pub fn queues(&self) -> Vec<Q> {
+        let shards = self.shared.shards.borrow();
+        shards
+            .list
+            .iter()
+            .map(|shard| shard.queue.clone())
+            .collect()
+    }
+
+    /// Begins to take the items of all shards, also of those that are made later.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with a timer.
+    pub fn consume(&self) -> ShardedConsumer<Q> {
+        let mut shards = self.shared.shards.clone();
+        shards.mark_changed();
+        ShardedConsumer {
+            sharder: self.clone(),
+            changes: Some(wait_changed(shards)),
+            consumers: Vec::new(),
+            next_index: 0,
+        }
+    }
+}
+
+/// Any of those that have room, or any if none has.
+fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shard<Q>> {
+    let non_full: Vec<_> = shards
+        .iter()
+        .filter(|shard| shard.item_count < threshold)
+        .collect();
+    if non_full.is_empty() {
+        return shards.get(random % shards.len().max(1));
+    }
+    Some(non_full[random % non_full.len()])
+}
+
+/// Options of a [`QueueSharder`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until it is started"]
+#[doc(alias = "QueueSharderPolicies")]
+pub struct QueueSharderBuilder<Q> {
+    client: Client,
+    path: String,
+    lock_path: String,
+    leader_path: String,
+    threshold: u32,
+    max_queues: usize,
+    interval: Duration,
+    queue: std::marker::PhantomData<fn() -> Q>,
+}
+
+#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+impl<Q: Queue> QueueSharderBuilder<Q> {
+    /// The path of which each shard's [`lock_path`](QueueBuilder::lock_path) is a child; `<path>-locks` by default.
+    pub fn lock_path(mut self, path: impl Into<String>) -> Self {
+        self.lock_path = path.into();
+        self
+    }
+
+    /// Where the sharders elect the one that makes new shards; `<path>-leader` by default.
+    #[doc(alias = "leaderPath")]
+    pub fn leader_path(mut self, path: impl Into<String>) -> Self {
+        self.leader_path = path.into();
+        self
+    }
+
+    /// With how many items a shard is full; 10,000 by default. When all are, a new one is made.
+    #[doc(alias = "newQueueThreshold")]
+    pub fn threshold(mut self, items: u32) -> Self {
+        self.threshold = items;
+        self
+    }
+
+    /// How many shards there are at most; 10 by default.
+    #[doc(alias = "maxQueues")]
+    pub fn max_queues(mut self, queues: usize) -> Self {
+        self.max_queues = queues;
+        self
+    }
+
+    /// How often the items are counted; every 30 seconds by default.
+    #[doc(alias = "thresholdCheckMs")]
+    pub fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval;
+        self
+    }
+
+    /// Begins to follow the shards. The first one is made if there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`BadPath`](ErrorKind::BadPath): a path is malformed.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with a timer.
+    pub fn start(self) -> Result<QueueSharder<Q>, Error> {
+        let path = ZPathBuf::new(&self.path);
+        let path = path.map_err(|error| Error::new(&*self.path, ErrorKind::BadPath(error)))?;
+        ZPathBuf::new(&self.lock_path)
+            .map_err(|error| Error::new(&*self.lock_path, ErrorKind::BadPath(error)))?;
+        let latch = LeaderLatch::builder(&self.client, &self.leader_path).start()?;
+        let (shards_tx, shards) = watch::channel(Shards {
+            list: Vec::new(),
+            error: None,
+        });
+        let (shutdown, shutdown_guard) = watch::channel(());
+        let threshold = self.threshold;
+        let task = SharderTask {
+            client: with_unlimited_retry(&self.client),
+            path: path.clone(),
+            options: self,
+            latch,
+            shards_tx,
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = shutdown.closed() => {}
+                () = task.run() => {}
+            }
+        });
+        let shared = Arc::new(SharderInner {
+            path,
+            shards,
+            threshold,
+            _shutdown_guard: shutdown_guard,
+        });
+        Ok(QueueSharder { shared })
+    }
+}
+
+/// The task.
+struct SharderTask<Q> {
+    client: Client,
+    path: ZPathBuf,
+    options: QueueSharderBuilder<Q>,
+    latch: LeaderLatch,
+    shards_tx: watch::Sender<Shards<Q>>,
+}
+
+impl<Q: Queue> SharderTask<Q> {
+    async fn run(self) {
+        loop {
+            let changed = match self.refresh().await {
+                Ok(changed) => Some(changed),
+                Err(error) => {
+                    let is_closed =
+                        matches!(AttemptError::from(error.clone()), AttemptError::Closed);
+                    let error = Error::from_client(&self.path, error);
+                    let context = "the shards of a queue are not known";
+                    self.client.report_background_error(context, error.clone());
+                    self.shards_tx
+                        .send_modify(|shards| shards.error = Some(error));
+                    if is_closed {
+                        return;
+                    }
+                    None
+                }
+            };
+            let changed = async {
+                match changed {
+                    Some(changed) => drop(changed.await),
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = tokio::time::sleep(self.options.interval) => {}
+            }
+        }
+    }
+
+    /// Lists the shards, counts their items, and makes one if it has to.
+    async fn refresh(&self) -> Result<OneshotWatch, zk_client::Error> {
+        let (names, changed) = loop {
+            match self.client.get_children(&self.path).watch().send().await {
+                Ok((mut children, changed)) => {
+                    children.names.retain(|name| self.is_shard(name));
+                    if !children.names.is_empty() {
+                        break (children.names, changed);
+                    }
+                }
+                Err(error) if error.is_no_node() => {}
+                Err(error) => return Err(error),
+            }
+            self.create_shard().await?;
+        };
+        let previous = self.shards_tx.borrow().list.clone();
+        let mut shards = Vec::new();
+        for name in names {
+            let path = child_path(self.path.as_path(), &name);
+            let stat = self.client.exists(&path).send().await?;
+            let Some(stat) = stat else { continue };
+            let mut existing = previous.iter().map(|shard| &shard.queue);
+            let existing = existing.find(|queue| queue.shared().store.path.as_str() == path);
+            let lock_path = format!("{}/{name}", self.options.lock_path);
+            let queue = match existing {
+                Some(queue) => queue.clone(),
+                None => QueueBuilder::new(&self.options.client, &path)
+                    .lock_path(lock_path)
+                    .dead_letter_path(dead_letter_path(&self.path))
+                    .build()
+                    .expect("a child of a path"),
+            };
+            let item_count = stat.num_children.try_into().unwrap_or_default();
+            shards.push(Shard { queue, item_count });
+        }
+        let is_full = shards
+            .iter()
+            .all(|shard| shard.item_count >= self.options.threshold);
+        if is_full && self.latch.is_leading() {
+            if shards.len() < self.options.max_queues {
+                self.create_shard().await?;
+            } else {
+                tracing::warn!(path = %self.path, queues = shards.len(), "all shards are full, and there may be no more");
+            }
+        }
+        let error = None;
+        self.shards_tx.send_replace(Shards {
+            list: shards,
+            error,
+        });
+        Ok(changed)
+    }
+
+    /// Whether a child of the path is a shard: all are, but those that lead to claims, to the leader, or to what was set aside.
+    fn is_shard(&self, name: &str) -> bool {
+        let shard = child_path(self.path.as_path(), name);
+        let is_ancestor_or_self = |path: &str| {
+            let suffix = path.strip_prefix(&shard);
+            suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('/'))
+        };
+        let options = &self.options;
+        !is_ancestor_or_self(&options.lock_path)
+            && !is_ancestor_or_self(&options.leader_path)
+            && !is_ancestor_or_self(&dead_letter_path(&self.path))
+    }
+
+    async fn create_shard(&self) -> Result<(), zk_client::Error> {
+        let path = child_path(self.path.as_path(), &format!("queue-{}", random_id()));
+        let path = ZPathBuf::new(path).expect("a UUID is a name");
+        create_path(&self.client, &path).await
+    }
+}
+
+/// Where the items of all shards are set aside.
+fn dead_letter_path(path: &ZPathBuf) -> String {
+    format!("{path}-aside")
+}
+
+/// `None`: there will be no more.
+type ShardsChanged<Q> = Pin<Box<dyn Future<Output = Option<watch::Receiver<Shards<Q>>>> + Send>>;
+
+fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChanged<Q> {
+    Box::pin(async move {
+        shards.changed().await.ok()?;
+        Some(shards)
+    })
+}
+
+/// The items of all shards. From [`QueueSharder::consume`]. It takes turns among the shards that have items; otherwise it is as a
+/// [`QueueConsumer`].
+#[must_use = "a consumer that is dropped takes nothing"]
+pub struct ShardedConsumer<Q> {
+    sharder: QueueSharder<Q>,
+    changes: Option<ShardsChanged<Q>>,
+    consumers: Vec<(ZPathBuf, QueueConsumer)>,
+    /// Which one is asked first.
+    next_index: usize,
+}
+
+impl<Q> fmt::Debug for ShardedConsumer<Q> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ShardedConsumer")
+            .field("sharder", &self.sharder)
+            .finish_non_exhaustive()
+    }
+}
+
+#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+impl<Q: Queue> ShardedConsumer<Q> {
+    /// The next item.
+    ///
+    /// # Cancellation
+    ///
+    /// Safe: nothing is taken that is not returned.
+    pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+        while let Some(changes) = &mut self.changes {
+            let Poll::Ready(shards) = changes.as_mut().poll(cx) else {
+                break;
+            };
+            let Some(shards) = shards else {
+                self.changes = None;
+                break;
+            };
+            let current = shards.borrow().clone();
+            self.start_consumers(&current.list);
+            self.changes = Some(wait_changed(shards));
+            if let Some(error) = current.error.filter(|_| self.consumers.is_empty()) {
+                self.changes = None;
+                return Poll::Ready(Some(Err(error)));
+            }
+        }
+        let mut polled = 0;
+        while polled < self.consumers.len() {
+            let index = self.next_index % self.consumers.len();
+            self.next_index = index + 1;
+            match self.consumers[index].1.poll(cx) {
+                Poll::Ready(Some(item)) => return Poll::Ready(Some(item)),
+                Poll::Ready(None) => {
+                    drop(self.consumers.remove(index));
+                    // The indices have shifted, and every remaining consumer needs the waker.
+                    polled = 0;
+                }
+                Poll::Pending => polled += 1,
+            }
+        }
+        if self.consumers.is_empty() && self.changes.is_none() {
+            return Poll::Ready(None);
+        }
+        Poll::Pending
+    }
+
+    /// Has a consumer for each shard.
+    fn start_consumers(&mut self, shards: &[Shard<Q>]) {
+        for shard in shards {
+            let store = &shard.queue.shared().store;
+            if self.consumers.iter().all(|(path, _)| *path != store.path) {
+                let consumer = QueueConsumer::start(store, false);
+                self.consumers.push((store.path.clone(), consumer));
+            }
+        }
+    }
+}
+
+impl<Q: Queue + Unpin> futures_core::Stream for ShardedConsumer<Q> {
+    type Item = Result<Delivery, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Poll::Ready(ready!(self.poll(cx)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn choose_prefers_shards_below_threshold() {
+        let shard = |item_count| Shard {
+            queue: (),
+            item_count,
+        };
+        let shards = [shard(10), shard(9), shard(11), shard(0)];
+        let chosen =
+            |threshold, random| choose(&shards, threshold, random).map(|shard| shard.item_count);
+        assert_eq!(
+            [0, 1, 2].map(|random| chosen(10, random)),
+            [Some(9), Some(0), Some(9)]
+        );
+        assert_eq!([0, 5].map(|random| chosen(0, random)), [Some(10), Some(9)]);
+        assert_eq!(choose::<()>(&[], 10, 7).map(|shard| shard.item_count), None);
+    }
+}

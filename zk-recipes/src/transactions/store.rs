@@ -1,0 +1,351 @@
+//! Where the nodes of transactions are, and how they are changed through lost connections and sessions.
+//!
+//! Every change of a transaction is one transaction of ZooKeeper, which fails if the record was written since it was read. Whatever becomes of
+//! it, also if nobody knows, the record is read again and says what is left to do.
+
+use bytes::Bytes;
+use uuid::Uuid;
+use zk_client::{Client, CreateMode, Error as ClientError};
+use zk_proto::{ZPath, ZPathBuf};
+
+use super::record::{MAX_REASON_BYTES, Record};
+use super::rules::{Event, Transition};
+use crate::error::{Error, ErrorKind};
+use crate::kit::children::child_path;
+use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::connection::ConnectionMonitor;
+use crate::kit::node::MAX_DATA_BYTES;
+
+/// What a node takes in such a request beside its path and its data: an access list, mostly.
+const OP_OVERHEAD_BYTES: usize = 200;
+/// How often the lists are made that servers delete when they are empty.
+const MAX_BEGIN_ATTEMPTS: usize = 10;
+
+/// All transactions of a path.
+#[derive(Clone, Debug)]
+pub(super) struct TransactionStore {
+    pub(super) client: Client,
+    connection: ConnectionMonitor,
+    path: ZPathBuf,
+}
+
+/// One of them.
+#[derive(Clone, Debug)]
+pub(super) struct TransactionKey {
+    pub(super) id: String,
+    /// Of its [`Record`].
+    pub(super) nonce: Uuid,
+}
+
+impl TransactionStore {
+    pub(super) fn new(client: &Client, path: &str) -> Result<Self, Error> {
+        let parsed = ZPathBuf::new(path);
+        Ok(Self {
+            client: with_unlimited_retry(client),
+            connection: ConnectionMonitor::new(client),
+            path: parsed.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?,
+        })
+    }
+
+    pub(super) fn path(&self) -> ZPath<'_> {
+        self.path.as_path()
+    }
+
+    /// Refuses what cannot be the name of a node: an id, or a participant.
+    pub(super) fn check_name(&self, name: &str) -> Result<(), Error> {
+        if name.is_empty() || name.contains('/') {
+            let kind = ErrorKind::BadName(name.to_owned());
+            return Err(Error::new(self.path().as_str(), kind));
+        }
+        Ok(())
+    }
+
+    /// Where the records are.
+    pub(super) fn records_path(&self) -> ZPathBuf {
+        let path = child_path(self.path(), "transactions");
+        ZPathBuf::new(path).expect("a name below a path")
+    }
+
+    pub(super) fn record_path(&self, id: &str) -> String {
+        child_path(self.records_path().as_path(), id)
+    }
+
+    /// Returns the path of the record's only child. Unlike the record's, this name is never reused.
+    fn fence_path(&self, key: &TransactionKey) -> String {
+        format!("{}/{}", self.record_path(&key.id), key.nonce)
+    }
+
+    /// What a participant has to do.
+    pub(super) fn inbox_path(&self, participant: &str) -> String {
+        child_path(self.path(), &format!("participants/{participant}"))
+    }
+
+    pub(super) fn copy_path(&self, participant: &str, key: &TransactionKey) -> String {
+        format!("{}/{}.{}", self.inbox_path(participant), key.id, key.nonce)
+    }
+
+    /// The key in the name of a participant's node; `None` if somebody else has made it.
+    pub(super) fn parse_key(name: &str) -> Option<TransactionKey> {
+        let (id, nonce) = name.rsplit_once('.')?;
+        Some(TransactionKey {
+            id: id.to_owned(),
+            nonce: nonce.parse().ok()?,
+        })
+    }
+
+    /// Begins a term of a coordinator: what an earlier one has sent, and no server has done yet, begins nothing any more. The term is the
+    /// version of the list of records. So that list stays, unlike the others.
+    ///
+    /// # Cancellation
+    ///
+    /// *Unknown outcome*: earlier terms may be over.
+    pub(super) async fn start_term(&self) -> Result<i32, Error> {
+        let path = self.records_path();
+        loop {
+            let set = || self.client.set_data(&path, "").idempotent().send();
+            match self.connection.retry_on_read_only(set).await {
+                Ok(stat) => return Ok(stat.version),
+                Err(error) if error.is_no_node() => {}
+                Err(error) => return Err(Error::from_client(&path, error)),
+            }
+            let create = || {
+                let create = self.client.create(&path, "").with_container_parents();
+                create.idempotent().send()
+            };
+            match self.connection.retry_on_read_only(create).await {
+                Err(error) if !error.is_node_exists() => {
+                    return Err(Error::from_client(&path, error));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Creates all nodes of a transaction, if this is the term of its coordinator still. False if somebody has deleted the list of
+    /// records: there has to be a new term.
+    ///
+    /// # Cancellation
+    ///
+    /// *Unknown outcome*: all of them may be there, or none.
+    pub(super) async fn begin(
+        &self,
+        id: &str,
+        record: &Record,
+        participants: &[(String, Bytes)],
+        term: i32,
+    ) -> Result<bool, Error> {
+        let key = TransactionKey {
+            id: id.to_owned(),
+            nonce: record.nonce,
+        };
+        let record_path = self.record_path(id);
+        let mut nodes = vec![
+            (record_path.clone(), record.encode_with_data(b"")),
+            (self.fence_path(&key), Bytes::new()),
+        ];
+        for (name, data) in participants {
+            nodes.push((self.copy_path(name, &key), record.encode_with_data(data)));
+        }
+        for (path, _) in &nodes {
+            let parsed = ZPathBuf::new(path.as_str());
+            parsed.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?;
+        }
+        let size = |(path, data): &(String, Bytes)| {
+            path.len() + data.len() + MAX_REASON_BYTES + OP_OVERHEAD_BYTES
+        };
+        let bytes = nodes.iter().map(size).sum();
+        if bytes > MAX_DATA_BYTES {
+            let limit = MAX_DATA_BYTES;
+            return Err(Error::new(
+                record_path,
+                ErrorKind::TooLarge { bytes, limit },
+            ));
+        }
+        for attempt in 1.. {
+            let begin = || async {
+                let mut multi = self.client.multi();
+                let _ = multi.check(self.records_path()).version(term);
+                for (path, data) in &nodes {
+                    multi.create(path, data.clone());
+                }
+                multi.commit().await.map_err(ClientError::from)
+            };
+            let Err(error) = self.connection.retry_on_read_only(begin).await else {
+                break;
+            };
+            let (is_missing, is_stale_term) = (error.is_no_node(), error.is_bad_version());
+            if !is_missing && !is_stale_term && !error.is_node_exists() && !error.is_transient() {
+                return Err(Error::from_client(record_path, error));
+            }
+            match self.read(id).await? {
+                Some((existing, _)) if existing.nonce == record.nonce => break,
+                Some(_) => return Err(Error::new(record_path, ErrorKind::TransactionExists)),
+                None if is_stale_term => {
+                    let path = self.path().as_str();
+                    return Err(Error::new(path, ErrorKind::NotCoordinator));
+                }
+                None if is_missing && attempt == MAX_BEGIN_ATTEMPTS => {
+                    return Err(Error::from_client(record_path, error));
+                }
+                None if is_missing => {
+                    let stat = self.client.exists(self.records_path()).send().await;
+                    if stat
+                        .map_err(|error| Error::from_client(record_path.as_str(), error))?
+                        .is_none()
+                    {
+                        return Ok(false);
+                    }
+                    self.create_inboxes(participants).await?;
+                }
+                None => {}
+            }
+        }
+        Ok(true)
+    }
+
+    async fn create_inboxes(&self, participants: &[(String, Bytes)]) -> Result<(), Error> {
+        let inboxes = participants.iter().map(|(name, _)| self.inbox_path(name));
+        for inbox in inboxes {
+            let create = || {
+                let create = self.client.create(&inbox, self.client.default_data());
+                let create = create.mode(CreateMode::Container).with_container_parents();
+                create.idempotent().send()
+            };
+            match self.connection.retry_on_read_only(create).await {
+                Err(error) if !error.is_node_exists() => {
+                    return Err(Error::from_client(inbox, error));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The record in the node with this id.
+    pub(super) fn parse(&self, id: &str, data: &Bytes) -> Result<Record, Error> {
+        let record = Record::parse(data).map(|(record, _)| record);
+        record.ok_or_else(|| Error::new(self.record_path(id), ErrorKind::InvalidTransaction))
+    }
+
+    /// The record with this id, and the version of its node.
+    pub(super) async fn read(&self, id: &str) -> Result<Option<(Record, i32)>, Error> {
+        let path = self.record_path(id);
+        match self.client.get_data(&path).send().await {
+            Ok(node) => Ok(Some((self.parse(id, &node.data)?, node.stat.version))),
+            Err(error) if error.is_no_node() => Ok(None),
+            Err(error) => Err(Error::from_client(path, error)),
+        }
+    }
+
+    /// Does what follows from a wish; returns the record as it is then. `None` if there is none any more.
+    ///
+    /// # Cancellation
+    ///
+    /// *Unknown outcome*: it may be done, whole or not at all. It can be done again.
+    pub(super) async fn apply_event(
+        &self,
+        key: &TransactionKey,
+        event: Event<'_>,
+    ) -> Result<Option<Record>, Error> {
+        loop {
+            let read = self.read(&key.id).await?;
+            let Some((record, version)) = read.filter(|(record, _)| record.nonce == key.nonce)
+            else {
+                return Ok(None);
+            };
+            let next = match record.transition(event) {
+                Transition::Write(next) => next,
+                Transition::Unchanged => return Ok(Some(record)),
+                Transition::Reject => {
+                    let path = self.record_path(&key.id);
+                    return Err(Error::new(path, ErrorKind::ConflictingVote));
+                }
+            };
+            match self.write(key, &next, version, event).await {
+                Ok(()) => return Ok(Some(next)),
+                Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
+                    return Ok(None);
+                }
+                // Somebody else was faster, or the answer was lost: the record says it.
+                Err(error)
+                    if error.is_bad_version() || error.is_no_node() || error.is_transient() => {}
+                Err(error) => return Err(Error::from_client(self.record_path(&key.id), error)),
+            }
+        }
+    }
+
+    /// Writes a record where `version` is, and tells the participants.
+    async fn write(
+        &self,
+        key: &TransactionKey,
+        next: &Record,
+        version: i32,
+        event: Event<'_>,
+    ) -> Result<(), ClientError> {
+        let recipients = next.participants_to_notify(event).into_iter();
+        let copies: Vec<_> = recipients.map(|name| self.copy_path(name, key)).collect();
+        let mut reads = self.client.multi_read();
+        let read: Vec<_> = copies.iter().map(|copy| reads.get_data(copy)).collect();
+        let results = reads.commit().await?;
+        let mut nodes = Vec::new();
+        for (copy, read) in copies.iter().zip(read) {
+            match results.get(read) {
+                Ok(node) => {
+                    // Where somebody else has written, the data are lost, but the decision is told.
+                    let data = Record::parse(&node.data).map(|(_, data)| data);
+                    nodes.push((copy, next.encode_with_data(&data.unwrap_or_default())));
+                }
+                // An operator has given this participant up.
+                Err(error) if error.is_no_node() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let write = || async {
+            let mut multi = self.client.multi();
+            multi.check(self.fence_path(key));
+            let record = multi.set_data(self.record_path(&key.id), next.encode_with_data(b""));
+            let _ = record.version(version);
+            for (copy, data) in &nodes {
+                multi.set_data(*copy, data.clone());
+            }
+            multi.commit().await.map_err(ClientError::from)
+        };
+        self.connection.retry_on_read_only(write).await.map(drop)
+    }
+
+    /// Forgets a transaction that is decided, and no other that has its id by now.
+    ///
+    /// # Cancellation
+    ///
+    /// *Unknown outcome*: it may be there still.
+    pub(super) async fn delete_record(&self, key: &TransactionKey) -> Result<(), Error> {
+        let path = self.record_path(&key.id);
+        loop {
+            let delete = || async {
+                let mut multi = self.client.multi();
+                multi.delete(self.fence_path(key));
+                multi.delete(&path);
+                multi.commit().await.map_err(ClientError::from)
+            };
+            match self.connection.retry_on_read_only(delete).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_no_node() => return Ok(()),
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(Error::from_client(path, error)),
+            }
+        }
+    }
+
+    /// Deletes a node with a unique name, unless it is gone.
+    ///
+    /// # Cancellation
+    ///
+    /// *Unknown outcome*: it may be there still.
+    pub(super) async fn delete(&self, path: &str) -> Result<(), Error> {
+        let delete = || self.client.delete(path).unique_name().idempotent().send();
+        match self.connection.retry_on_read_only(delete).await {
+            Err(error) if !error.is_no_node() => Err(Error::from_client(path, error)),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Which nodes have to be written, so that a configuration says something else.
+//!
+//! Only what is different is written, and it keeps its form: a key that has a node of its own is written there, and one that is a part of some
+//! JSON is changed within it. A new key gets one node. Keys that the program's type does not know stay as they are, because a newer version of the
+//! program may need them.
+//!
+//! All other keys that the program has read are checked, so that a change never rests on something that is not so any more.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+use zk_client::{Multi, ZPathBuf};
+
+use super::deserializer::{Content, is_key};
+use crate::error::{Error, ErrorKind};
+use crate::kit::tree_cache::record::Record;
+use crate::kit::tree_cache::tree::{Entry, Tree, child_path};
+
+/// The version that servers take for any.
+const ANY_VERSION: i32 = -1;
+
+/// An operation of a transaction, on the node `path`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Op {
+    pub(super) path: String,
+    pub(super) kind: OpKind,
+}
+
+/// The numbers are versions that the node must have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum OpKind {
+    Check(i32),
+    Create(String),
+    Set(i32, String),
+    Delete(i32),
+}
+
+impl Op {
+    pub(super) fn is_write(&self) -> bool {
+        !matches!(self.kind, OpKind::Check(_))
+    }
+
+    /// How many bytes of data it writes.
+    pub(super) fn data_len(&self) -> usize {
+        match &self.kind {
+            OpKind::Create(data) | OpKind::Set(_, data) => data.len(),
+            OpKind::Check(_) | OpKind::Delete(_) => 0,
+        }
+    }
+
+    pub(super) fn add_to(&self, multi: &mut Multi<'_>) {
+        match &self.kind {
+            OpKind::Check(version) => drop(multi.check(&self.path).version(*version)),
+            OpKind::Create(data) => drop(multi.create(&self.path, data)),
+            OpKind::Set(version, data) => drop(multi.set_data(&self.path, data).version(*version)),
+            OpKind::Delete(version) => drop(multi.delete(&self.path).version(*version)),
+        }
+    }
+}
+
+/// What it takes to say `new` where `old` was read, or nothing was.
+///
+/// # Errors
+///
+/// A key cannot be the name of a node; an ephemeral node is in the way; [`VersionWrapped`](ErrorKind::VersionWrapped).
+pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<Op>, Error> {
+    let mut planner = Planner(Vec::new());
+    let path = tree.path();
+    match (tree.root(), new) {
+        // The topmost node has its keys below it from the start.
+        (None, Value::Object(keys)) => {
+            planner.add(&path, OpKind::Create(String::new()));
+            for (name, value) in keys {
+                planner.create(key_path(&path, name)?, value);
+            }
+        }
+        (root, new) => planner.diff(&path, root, old, Some(new))?,
+    }
+    Ok(planner.0)
+}
+
+fn key_path(parent: &str, name: &str) -> Result<String, Error> {
+    let path = child_path(parent, name);
+    if name.is_empty() || name.contains('/') {
+        return Err(Error::new(parent, ErrorKind::BadName(name.to_owned())));
+    }
+    match ZPathBuf::new(path) {
+        Ok(path) => Ok(path.into_string()),
+        Err(error) => Err(Error::new(parent, ErrorKind::BadPath(error))),
+    }
+}
+
+/// The tree when all steps are done. What it says of its nodes beside their data means nothing.
+pub(super) fn simulate(tree: &Tree, ops: &[Op]) -> Tree {
+    let mut tree = tree.clone();
+    for Op { path, kind } in ops {
+        match kind {
+            OpKind::Check(_) => {}
+            OpKind::Create(data) | OpKind::Set(_, data) => {
+                // With its own number the node keeps what is below it.
+                let stat = tree.get(path).map(|entry| entry.record.stat());
+                let stat = stat.unwrap_or_default();
+                tree.set(path, |name| Record::new(name, &stat, data.as_bytes()));
+            }
+            OpKind::Delete(_) => drop(tree.remove(path)),
+        }
+    }
+    tree
+}
+
+struct Planner(Vec<Op>);
+
+impl Planner {
+    fn add(&mut self, path: &str, kind: OpKind) {
+        let path = path.to_owned();
+        self.0.push(Op { path, kind });
+    }
+
+    fn create(&mut self, path: String, value: &Value) {
+        let kind = OpKind::Create(value.to_string());
+        self.0.push(Op { path, kind });
+    }
+
+    fn diff(
+        &mut self,
+        path: &str,
+        entry: Option<&Entry>,
+        old: Option<&Value>,
+        new: Option<&Value>,
+    ) -> Result<(), Error> {
+        let Some(entry) = entry else {
+            if let Some(new) = new.filter(|new| old != Some(new)) {
+                self.create(path.to_owned(), new);
+            }
+            return Ok(());
+        };
+        let version = entry.record.stat().version;
+        match (Content::from_entry(Some(entry)), new) {
+            (_, None) => {
+                self.delete_descendants(path, entry);
+                self.add(path, OpKind::Delete(version));
+            }
+            (Content::Json(_), Some(new)) if old == Some(new) => {
+                self.add(path, OpKind::Check(version));
+            }
+            (Content::Json(data), Some(new)) => {
+                let mut value = serde_json::from_slice(data).unwrap_or_default();
+                patch(&mut value, old, new);
+                self.set(path, version, &value)?;
+            }
+            (Content::Empty | Content::Keys(_), Some(Value::Object(new))) => {
+                let (empty, dir) = (Map::new(), entry.children.as_deref());
+                let old = old.and_then(Value::as_object).unwrap_or(&empty);
+                let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+                for name in names {
+                    let (path, entry) = (key_path(path, name)?, dir.and_then(|dir| dir.get(name)));
+                    if entry.is_some_and(|entry| !is_key(entry)) {
+                        let kind = ErrorKind::NodeKindConflict { ephemeral: true };
+                        return Err(Error::new(path, kind));
+                    }
+                    self.diff(&path, entry, old.get(name), new.get(name))?;
+                }
+            }
+            (Content::Empty, Some(new)) if old == Some(new) => {}
+            (Content::Empty | Content::Keys(_), Some(new)) => {
+                self.delete_descendants(path, entry);
+                self.set(path, version, new)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, path: &str, version: i32, value: &Value) -> Result<(), Error> {
+        if version == ANY_VERSION {
+            return Err(Error::new(path, ErrorKind::VersionWrapped));
+        }
+        self.add(path, OpKind::Set(version, value.to_string()));
+        Ok(())
+    }
+
+    /// Also what is no key: nothing can stay below a node that goes.
+    fn delete_descendants(&mut self, path: &str, entry: &Entry) {
+        let children = entry.children.as_deref();
+        for entry in children.into_iter().flat_map(|dir| dir.entries()) {
+            let path = child_path(path, entry.record.name());
+            self.delete_descendants(&path, entry);
+            let version = entry.record.stat().version;
+            // Whoever has an ephemeral node writes it all the time.
+            let version = if is_key(entry) { version } else { ANY_VERSION };
+            self.add(&path, OpKind::Delete(version));
+        }
+    }
+}
+
+/// Changes `value` as `old` was changed to become `new`. What neither of them has stays.
+fn patch(value: &mut Value, old: Option<&Value>, new: &Value) {
+    match (&mut *value, old, new) {
+        (Value::Object(value), Some(Value::Object(old)), Value::Object(new)) => {
+            value.retain(|name, _| new.contains_key(name) || !old.contains_key(name));
+            for (name, new) in new {
+                let old = old.get(name);
+                if old != Some(new) {
+                    patch(value.entry(name.clone()).or_insert(Value::Null), old, new);
+                }
+            }
+        }
+        _ => *value = new.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::deserializer::tests::tree;
+    use super::*;
+
+    fn describe_plan(tree: &Tree, old: Option<Value>, new: Value) -> Vec<String> {
+        let ops = plan(tree, old.as_ref(), &new).unwrap();
+        let lines = ops.iter().map(|Op { path, kind }| match kind {
+            OpKind::Check(version) => format!("check {path} {version}"),
+            OpKind::Create(data) => format!("create {path} {data}"),
+            OpKind::Set(version, data) => format!("set {path} {version} {data}"),
+            OpKind::Delete(version) => format!("delete {path} {version}"),
+        });
+        lines.collect()
+    }
+
+    #[test]
+    fn only_changed_keys_are_written_and_keep_their_layout() {
+        let tree = tree(&[
+            ("/app", ""),
+            ("/app/colour", r#""red""#),
+            ("/app/limits", ""),
+            ("/app/limits/a", "1"),
+            ("/app/limits/b", "2"),
+            ("/app/limits/b/receipt-1", ""),
+            ("/app/newer", "not for this version"),
+            ("/app/web", r#"{"port": 80, "newer": true, "host": "a"}"#),
+        ]);
+        let old = json!({"colour": "red", "limits": {"a": 1, "b": 2}, "web": {"port": 80, "host": "a"}, "default": 7});
+        let new = json!({"colour": "red", "limits": {"a": 3, "c": {"d": 4}}, "web": {"port": 81}, "default": 7});
+        assert_eq!(
+            describe_plan(&tree, Some(old.clone()), new),
+            [
+                "check /app/colour 3",
+                "set /app/limits/a 3 3",
+                "delete /app/limits/b/receipt-1 -1",
+                "delete /app/limits/b 3",
+                r#"create /app/limits/c {"d":4}"#,
+                r#"set /app/web 3 {"newer":true,"port":81}"#,
+            ]
+        );
+        let ops = plan(&tree, Some(&old), &old).unwrap();
+        assert!(ops.len() == 4 && !ops.iter().any(Op::is_write), "{ops:?}");
+    }
+
+    #[test]
+    fn new_configuration_gets_one_node_per_key() {
+        let new = json!({"colour": "red", "web": {"port": 80}});
+        let keys = [
+            r#"create /app/colour "red""#,
+            r#"create /app/web {"port":80}"#,
+        ];
+        assert_eq!(describe_plan(&tree(&[]), None, new.clone())[1..], keys);
+        assert_eq!(describe_plan(&tree(&[("/app", "")]), None, new), keys);
+        assert_eq!(describe_plan(&tree(&[]), None, json!(5)), ["create /app 5"]);
+        let keys = tree(&[("/app", "x"), ("/app/a", "1")]);
+        let whole = describe_plan(&keys, Some(json!({"a": 1})), json!([1]));
+        assert_eq!(whole, ["delete /app/a 3", "set /app 3 [1]"]);
+    }
+
+    #[test]
+    fn key_must_be_valid_unoccupied_node_name() {
+        let tree = tree(&[("/app", ""), ("/app/receipt-1", "")]);
+        for (name, expected) in [
+            ("a/b", "a/b"),
+            ("", "no name"),
+            ("..", "path"),
+            ("receipt-1", "in the way"),
+        ] {
+            let error = plan(&tree, None, &json!({ name: 1 })).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! `ElectionConn`: a connection between two election ports.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
+use zk_proto::quorum::{
+    InitialMessage, MAX_NOTIFICATION_BYTES, Notification, ProtocolVersion, ServerId,
+};
+
+use super::TransportConfig;
+use super::streams::connect;
+use crate::ensemble::inbox::{Inbox, Incoming};
+use crate::pipeline::PeerEvent;
+
+/// Ends when it is dropped.
+#[derive(Debug)]
+pub(super) struct ElectionConn {
+    /// What is to be said. A newer one takes the place of one that was not sent.
+    outgoing_tx: watch::Sender<Option<Notification>>,
+    task: AbortHandle,
+}
+
+impl ElectionConn {
+    /// `on_closed` is called if the other side ends it.
+    pub(super) fn start(
+        peer_id: ServerId,
+        stream: TcpStream,
+        inbox: Arc<Inbox>,
+        on_closed: impl FnOnce() + Send + 'static,
+    ) -> Self {
+        let (outgoing_tx, outgoing_rx) = watch::channel(None);
+        let (read_half, write_half) = stream.into_split();
+        let task = tokio::spawn(async move {
+            let result = tokio::select! {
+                result = read_loop(peer_id, read_half, &inbox) => result,
+                result = write_loop(write_half, outgoing_rx) => result,
+            };
+            tracing::debug!(member = peer_id.0, ?result, "an election port hung up");
+            on_closed();
+        });
+        Self {
+            outgoing_tx,
+            task: task.abort_handle(),
+        }
+    }
+
+    pub(super) fn send(&self, notification: Notification) {
+        self.outgoing_tx.send_replace(Some(notification));
+    }
+}
+
+impl Drop for ElectionConn {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn read_loop(
+    peer_id: ServerId,
+    mut read_half: OwnedReadHalf,
+    inbox: &Inbox,
+) -> io::Result<()> {
+    let decoder = FrameDecoder::new(MAX_NOTIFICATION_BYTES);
+    let mut buffer = BytesMut::new();
+    loop {
+        while let Some(frame) = decoder.decode(&mut buffer).map_err(io::Error::other)? {
+            match Notification::decode(&frame) {
+                Ok(notification) => {
+                    inbox.push(Incoming::Event(PeerEvent::Vote(peer_id, notification)))
+                }
+                // As Apache ZooKeeper does: another release may say what this one does not know.
+                Err(error) => {
+                    tracing::debug!(member = peer_id.0, %error, "a notification is no such")
+                }
+            }
+        }
+        inbox.wait_for_capacity().await;
+        if read_half.read_buf(&mut buffer).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+async fn write_loop(
+    mut write_half: OwnedWriteHalf,
+    mut outgoing_rx: watch::Receiver<Option<Notification>>,
+) -> io::Result<()> {
+    while outgoing_rx.changed().await.is_ok() {
+        let latest = outgoing_rx.borrow_and_update().clone();
+        if let Some(notification) = latest {
+            let mut out = BytesMut::new();
+            let mark = begin_frame(&mut out);
+            notification.encode(&mut out);
+            end_frame(&mut out, mark);
+            write_half.write_all(&out).await?;
+        }
+    }
+    // Whoever has dropped the sender ends this task.
+    std::future::pending().await
+}
+
+/// Connects to the election port of a member, and says who calls.
+pub(super) async fn connect_and_handshake(
+    config: &TransportConfig,
+    to: ServerId,
+) -> io::Result<TcpStream> {
+    let ports = |id| {
+        let ports = config.members.get(&id);
+        ports.ok_or_else(|| io::Error::other("no such member"))
+    };
+    let mut stream = connect(&ports(to)?.election, config.connect_timeout).await?;
+    let handshake = InitialMessage {
+        version: ProtocolVersion::V1,
+        sid: config.my_id,
+        addresses: vec![ports(config.my_id)?.election.to_string()],
+    };
+    let mut out = BytesMut::new();
+    handshake.encode(&mut out);
+    stream.write_all(&out).await?;
+    Ok(stream)
+}
+
+/// Waits until whoever has connected says who it is.
+pub(super) async fn read_handshake(
+    mut stream: TcpStream,
+    timeout: Duration,
+) -> io::Result<(ServerId, TcpStream)> {
+    let handshake = async {
+        // Byte by byte: a notification may follow at once, which is not for this reader.
+        let mut buffer = BytesMut::new();
+        loop {
+            if let Some(handshake) =
+                InitialMessage::decode(&mut buffer).map_err(io::Error::other)?
+            {
+                return Ok(handshake);
+            }
+            buffer.extend_from_slice(&[stream.read_u8().await?]);
+        }
+    };
+    let handshake = tokio::time::timeout(timeout, handshake).await;
+    let handshake: io::Result<InitialMessage> =
+        handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    Ok((handshake?.sid, stream))
+}

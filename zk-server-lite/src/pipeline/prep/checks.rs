@@ -1,0 +1,224 @@
+//! What all requests are checked for: nodes as they will be, permissions, access lists, quotas, sizes.
+
+use std::ops::Range;
+
+use zk_proto::jute::Encode;
+use zk_proto::quota::{self, StatsTrack};
+use zk_proto::session::Request;
+use zk_proto::txn::{Txn, TxnDigest};
+use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Zxid};
+
+use super::create::split_ttl;
+use super::outstanding::{NodeView, PreparedOp, RecordEntry, SharedAcl, UndoLog, normalize_root};
+use super::{Prep, Work};
+use crate::pipeline::work::MAX_WORK_ITEMS_PER_REQUEST;
+use crate::tree::{DataTree, acl, split_path};
+
+/// Who asks, and as which transaction.
+pub(crate) struct PrepContext<'a> {
+    /// The tree as it is now.
+    pub(crate) tree: &'a DataTree,
+    pub(crate) session: SessionId,
+    /// Whether the session is not ending: one that is takes no more writes.
+    pub(crate) is_session_alive: bool,
+    pub(crate) ids: &'a [Id],
+    pub(crate) zxid: Zxid,
+    /// What was done before.
+    pub(crate) work_at_start: Work,
+}
+
+impl PrepContext<'_> {
+    pub(crate) fn check_session(&self) -> Result<(), ErrorCode> {
+        if self.is_session_alive {
+            Ok(())
+        } else {
+            Err(ErrorCode::SESSION_EXPIRED)
+        }
+    }
+}
+
+impl Prep {
+    /// Refuses a request that stands for much more than it holds: an access list of `auth` is logged with all identities of
+    /// its client, and each operation may have to look through a long list.
+    pub(crate) fn check_size(&self, ctx: &PrepContext<'_>) -> Result<(), ErrorCode> {
+        // With the digest that comes behind it.
+        if self.scratch.len() + TxnDigest::LENGTH > self.config.max_txn_bytes
+            || self.work.since(ctx.work_at_start).items > MAX_WORK_ITEMS_PER_REQUEST
+        {
+            return Err(ErrorCode::MARSHALLING_ERROR);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn prepare(
+        &mut self,
+        ctx: &PrepContext<'_>,
+        op: OpCode,
+        request: Request<'_>,
+        undo: &mut UndoLog,
+    ) -> Result<PreparedOp, ErrorCode> {
+        match request {
+            Request::Create(create) => self.prepare_create(ctx, op, create, -1, undo),
+            Request::CreateTtl(create) => {
+                let (create, ttl) = split_ttl(create);
+                self.prepare_create(ctx, op, create, ttl, undo)
+            }
+            Request::Delete(delete) => self.prepare_delete(ctx, delete, undo),
+            Request::SetData(set) => self.prepare_set_data(ctx, set, undo),
+            Request::SetAcl(set) => self.prepare_set_acl(ctx, set, undo),
+            Request::Reconfig(_) => Err(ErrorCode::RECONFIG_DISABLED),
+            // deleteContainer is made by servers only. Java 3.9 deletes for anyone who asks; 3.8 refuses with this code.
+            Request::Path(_) => Err(ErrorCode::BAD_ARGUMENTS),
+            // A second closeSession: the first one is on its way.
+            _ => Err(ErrorCode::SESSION_EXPIRED),
+        }
+    }
+
+    /// What a node is or will be, and where that is kept.
+    pub(crate) fn lookup(&self, tree: &DataTree, path: &str) -> (RecordEntry, Option<NodeView>) {
+        let path = normalize_root(path);
+        let hash = tree.hash(path);
+        if let Some(slot) = self.changes.find(path, hash) {
+            return (
+                RecordEntry::Occupied(slot),
+                self.changes.view(slot).cloned(),
+            );
+        }
+        (RecordEntry::Vacant(hash), applied_view(tree, path, hash))
+    }
+
+    /// As [`lookup`](Self::lookup), for a parent: requests one after another tend to have the same.
+    pub(crate) fn lookup_parent(
+        &self,
+        tree: &DataTree,
+        path: &str,
+    ) -> (RecordEntry, Option<NodeView>) {
+        match self.changes.find_cached_parent(normalize_root(path)) {
+            Some(slot) => (
+                RecordEntry::Occupied(slot),
+                self.changes.view(slot).cloned(),
+            ),
+            None => self.lookup(tree, path),
+        }
+    }
+
+    pub(crate) fn check_acl(
+        &mut self,
+        view: &NodeView,
+        needed: Perms,
+        ids: &[Id],
+    ) -> Result<(), ErrorCode> {
+        let Some(acl_list) = view.acl.as_ref().filter(|_| !self.config.skip_acl) else {
+            return Ok(());
+        };
+        self.work.add_acl_check(acl_list.len(), ids.len());
+        if acl::allows(acl_list, needed, ids) {
+            Ok(())
+        } else {
+            Err(ErrorCode::NO_AUTH)
+        }
+    }
+
+    /// The list a write stores: as it is logged, and as nodes have it.
+    pub(crate) fn fix_up_acl(
+        &self,
+        ctx: &PrepContext<'_>,
+        acl_list: Option<Vec<Acl>>,
+    ) -> Result<(Vec<Acl>, SharedAcl), ErrorCode> {
+        match acl_list {
+            // What almost every create brings is as it should be.
+            Some(acl_list) if acl::is_open(&acl_list) => Ok((acl_list, None)),
+            acl_list => {
+                let acl_list = acl::fix_up(acl_list.as_deref(), ctx.ids, self.config.digest_auth)
+                    .ok_or(ErrorCode::INVALID_ACL)?;
+                let shared =
+                    (!acl::is_open(&acl_list)).then(|| ctx.tree.acls().get_shared(&acl_list));
+                Ok((acl_list, shared))
+            }
+        }
+    }
+
+    /// Writes an operation's record into the payload; returns where in it the node's data stands.
+    pub(crate) fn encode_op(&mut self, txn: &Txn<'_>) -> Option<Range<usize>> {
+        let start = self.scratch.len();
+        txn.encode(&mut self.scratch);
+        txn.data_range()
+            .map(|range| start + range.start..start + range.end)
+    }
+
+    /// Hard limits of the quota that covers `path`, against the usage that is applied: a multi may overshoot, as in Java.
+    pub(crate) fn check_quota(
+        &mut self,
+        tree: &DataTree,
+        path: &str,
+        count: i64,
+        bytes: i64,
+    ) -> Result<(), ErrorCode> {
+        if !self.config.enforce_quota {
+            return Ok(());
+        }
+        let Some(subject) = tree.quotas().covering(path) else {
+            return Ok(());
+        };
+        let mut bytes_read = 0;
+        let mut read_track = |name| {
+            let id = tree.find(&quota::quota_node_path(subject, name))?;
+            let text = tree.node(id).data().unwrap_or_default();
+            bytes_read += text.len().min(512);
+            Some(StatsTrack::parse(text))
+        };
+        let (Some(limits), Some(used)) = (
+            read_track(quota::LIMITS_NODE),
+            read_track(quota::STATS_NODE),
+        ) else {
+            return Ok(());
+        };
+        // Clients write these texts, too.
+        self.work.add(bytes_read / 20, 0);
+        // Clients write both numbers; the sum wraps as Java's does, and as it will when the write is applied.
+        let exceeded = |limit: i64, used: i64, delta: i64| {
+            limit > -1 && delta != 0 && used.wrapping_add(delta) > limit
+        };
+        if exceeded(limits.count_hard, used.count, count)
+            || exceeded(limits.bytes_hard, used.bytes, bytes)
+        {
+            return Err(ErrorCode::QUOTA_EXCEEDED);
+        }
+        Ok(())
+    }
+}
+
+/// What a node is now, whatever outstanding transactions will make of it.
+pub(crate) fn applied_view(tree: &DataTree, path: &str, hash: u64) -> Option<NodeView> {
+    let id = match path {
+        "" | "/" => tree.find(path),
+        _ => tree.find_hashed(path, hash),
+    }?;
+    let node = tree.node(id);
+    Some(NodeView {
+        version: node.stat.version,
+        aversion: node.stat.aversion,
+        cversion: node.stat.cversion,
+        children: node.child_count(),
+        acl: tree.acl_unless_open(id),
+        ephemeral_owner: tree.owner(id).client_visible(),
+        data_length: i64::from(node.data_length()),
+    })
+}
+
+/// The path above, by text alone: a malformed path has one too.
+pub(crate) fn parent_of(path: &str) -> Result<&str, ErrorCode> {
+    match split_path(path) {
+        Some((parent, _)) if !path.contains('\0') => Ok(parent),
+        _ => Err(ErrorCode::BAD_ARGUMENTS),
+    }
+}
+
+/// −1 is any version; any other must be the current one.
+pub(crate) fn check_version(current: i32, expected: i32) -> Result<(), ErrorCode> {
+    if expected == -1 || expected == current {
+        Ok(())
+    } else {
+        Err(ErrorCode::BAD_VERSION)
+    }
+}

@@ -1,0 +1,348 @@
+//! What clients ask of the leader, on its way there, at the leader, and back.
+//!
+//! A request keeps its place among those of its connection until its transaction comes. So does a `sync`, until the leader has said that
+//! it still leads. What comes behind a `sync` is sent after it was answered: on a leader, a later transaction could overtake it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use zk_proto::jute::{Decode, Reader};
+use zk_proto::quorum::ForwardedRequest;
+use zk_proto::session::{MultiOp, PathRequest, PathResponse, ReplyHeader, Request, RequestHeader};
+use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid};
+use zk_zab::QuorumConnId;
+
+use super::{Quorum, SyncWaiter, zab_time};
+use crate::pipeline::flow::estimate_write_reply_len;
+use crate::pipeline::prep::outstanding::ReplyTo;
+use crate::pipeline::prep::{Requester, Timestamp};
+use crate::pipeline::replica::conn::{
+    CloseReason, ImmediateReply, LeaderRequest, LeaderRequestKind, QueueItem,
+};
+use crate::pipeline::{ConnId, Engine};
+use crate::time::Time;
+
+/// Above the numbers that clients count with. Ours would be mistaken for them where a Java member leads.
+const MIN_FORWARDED_CXID: i32 = 1 << 30;
+
+/// The numbers by which a member finds what it has asked for. Those of clients are not unique: some begin anew with each connection.
+#[derive(Debug)]
+pub(super) struct RequestIds {
+    next_cxid: i32,
+    last_sync_id: u64,
+}
+
+impl RequestIds {
+    /// Begins at a place drawn at random: what was asked before a restart may still be on its way.
+    pub(super) fn new(seed: u64) -> Self {
+        let mixed = seed ^ seed >> 29;
+        Self {
+            next_cxid: MIN_FORWARDED_CXID | (mixed as i32 & (MIN_FORWARDED_CXID - 1)),
+            last_sync_id: 0,
+        }
+    }
+
+    fn next_cxid(&mut self) -> Xid {
+        let cxid = self.next_cxid;
+        self.next_cxid = MIN_FORWARDED_CXID | cxid.wrapping_add(1) & (MIN_FORWARDED_CXID - 1);
+        Xid(cxid)
+    }
+
+    pub(super) fn next_sync_id(&mut self) -> u64 {
+        self.last_sync_id += 1;
+        self.last_sync_id
+    }
+}
+
+impl Engine {
+    /// Takes a client's request for the leader.
+    pub(in crate::pipeline) fn submit_to_leader(
+        &mut self,
+        conn: ConnId,
+        session: SessionId,
+        header: RequestHeader,
+        body: &Bytes,
+        now: Time,
+    ) {
+        let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
+        else {
+            return;
+        };
+        let rejection = if state.may_be_stale && header.op != OpCode::SYNC {
+            // The reply's zxid lets a live client pass the check on its next connection.
+            Some((
+                ErrorCode::CONNECTION_LOSS,
+                Some(CloseReason::StaleHandshake),
+            ))
+        } else if !is_well_formed(header.op, body) {
+            // The leader might not reply to a malformed request.
+            Some((ErrorCode::MARSHALLING_ERROR, None))
+        } else {
+            None
+        };
+        if let Some((err, close)) = rejection {
+            let reply = ImmediateReply {
+                xid: header.xid,
+                zxid: None,
+                err,
+                body: &[],
+                close,
+            };
+            self.replica.reply_in_order(conn, reply);
+            return;
+        }
+        // A copy: the frame is a piece of a receive buffer that may be much larger.
+        let body = Bytes::copy_from_slice(body);
+        let reserved = estimate_write_reply_len(header, body.len());
+        let guard = quorum.in_flight.add(body.len());
+        let kind = match header.op {
+            OpCode::SYNC => LeaderRequestKind::Sync(quorum.request_ids.next_sync_id(), body),
+            op => LeaderRequestKind::Forward(ForwardedRequest {
+                session,
+                cxid: quorum.request_ids.next_cxid(),
+                op,
+                body,
+                authinfo: Some(Arc::clone(&state.ids)),
+            }),
+        };
+        let leader_request = LeaderRequest {
+            kind,
+            xid: header.xid,
+            received_at: now,
+            is_sent: false,
+            _in_flight: guard,
+        };
+        state
+            .queue
+            .push_back(QueueItem::Leader(Box::new(leader_request)), reserved);
+        self.flush_leader_requests(conn, now);
+    }
+
+    /// Asks for a new session.
+    pub(in crate::pipeline) fn submit_create_session(
+        &mut self,
+        conn: ConnId,
+        timeout_ms: i32,
+        now: Time,
+    ) {
+        let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
+        else {
+            return;
+        };
+        let session = self.replica.session_ids.next_id();
+        state.set_session(session);
+        self.replica.session_conns.insert(session, conn);
+        let request = ForwardedRequest {
+            session,
+            cxid: quorum.request_ids.next_cxid(),
+            op: OpCode::CREATE_SESSION,
+            body: Bytes::copy_from_slice(&timeout_ms.to_be_bytes()),
+            authinfo: None,
+        };
+        let leader_request = LeaderRequest {
+            kind: LeaderRequestKind::Forward(request),
+            xid: Xid(0),
+            received_at: now,
+            is_sent: false,
+            _in_flight: quorum.in_flight.add(0),
+        };
+        state
+            .queue
+            .push_back(QueueItem::Leader(Box::new(leader_request)), 0);
+        self.flush_leader_requests(conn, now);
+    }
+
+    /// Requests that the leader expire a session, whichever member owns it. Returns false if there
+    /// is no such session or no leader.
+    pub(in crate::pipeline) fn forward_expiry(&mut self, session: SessionId) -> bool {
+        self.forward_close_as(session, None)
+    }
+
+    /// Forwards the closeSession of a client that has disconnected since it sent it.
+    pub(in crate::pipeline) fn forward_close(&mut self, session: SessionId) {
+        self.forward_close_as(session, Some(Arc::default()));
+    }
+
+    fn forward_close_as(&mut self, session: SessionId, authinfo: Option<Arc<[Id]>>) -> bool {
+        let Some(quorum) = &mut self.quorum else {
+            return false;
+        };
+        let request = ForwardedRequest {
+            session,
+            cxid: quorum.request_ids.next_cxid(),
+            op: OpCode::CLOSE_SESSION,
+            body: Bytes::new(),
+            authinfo,
+        };
+        quorum.is_serving
+            && self.replica.sessions.contains_key(&session)
+            && quorum.zab.forward(request)
+    }
+
+    /// Sends what a connection has for the leader and may be sent now, in order.
+    pub(super) fn flush_leader_requests(&mut self, conn: ConnId, now: Time) {
+        let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
+        else {
+            return;
+        };
+        let Some(session) = state.session().filter(|_| quorum.is_serving) else {
+            return;
+        };
+        let Quorum {
+            zab,
+            sync_waiters,
+            pending_revalidations,
+            ..
+        } = &mut **quorum;
+        for leader_request in state.queue.sendable_leader_requests() {
+            leader_request.is_sent = match &leader_request.kind {
+                LeaderRequestKind::Forward(request) => zab.forward(request.clone()),
+                LeaderRequestKind::Sync(sync_id, _)
+                | LeaderRequestKind::RevalidateSync(sync_id) => {
+                    sync_waiters.insert(*sync_id, SyncWaiter::Client(conn));
+                    zab.sync(zab_time(now), *sync_id)
+                }
+                LeaderRequestKind::Revalidate => {
+                    pending_revalidations
+                        .entry(session)
+                        .or_default()
+                        .push_back(conn);
+                    zab.revalidate(session, state.timeout_ms)
+                }
+            };
+        }
+    }
+
+    /// Makes a transaction of a request, for whichever member it came from.
+    pub(super) fn prepare_forwarded(
+        &mut self,
+        from: QuorumConnId,
+        request: &ForwardedRequest,
+        at: Timestamp,
+    ) {
+        let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
+            return;
+        };
+        // Who asked on a connection that is gone asks again on the next one, and must not have both. Without a number for it, the epoch
+        // ends soon.
+        if !quorum.zab.is_connected(from) || quorum.zab.next_zxid().is_none() {
+            return;
+        }
+        let ForwardedRequest {
+            session,
+            cxid,
+            op,
+            ref body,
+            ref authinfo,
+        } = *request;
+        let owner = quorum.session_owners.get(&session);
+        // An expiry applies to any owner. An Apache learner forgets a session on its closeSession,
+        // even if the leader rejects it.
+        let needs_owner = op != OpCode::CLOSE_SESSION
+            || authinfo.is_some() && quorum.zab.learner_has_extensions(from);
+        let rejection = match op {
+            OpCode::CREATE_SESSION => {
+                quorum.session_owners.insert(session, from);
+                let timeout = Reader::new(body, "CreateSession").int("timeout");
+                let created = timeout.map(|timeout_ms| {
+                    prep.create_session(session, cxid, timeout_ms, ReplyTo::Member, at);
+                });
+                created.err().map(|_| ErrorCode::MARSHALLING_ERROR)
+            }
+            _ if needs_owner && owner.is_some_and(|owner| *owner != from) => {
+                Some(ErrorCode::SESSION_MOVED)
+            }
+            _ => {
+                if owner.is_none() {
+                    quorum.session_owners.insert(session, from);
+                }
+                // Lock holders take a committed write as proof that their earlier pings were
+                // counted, but a connection that was kept through an election may have lost those.
+                prep.tracker.renew(session, at.now);
+                let requester = Requester {
+                    session,
+                    ids: authinfo.as_deref().unwrap_or_default(),
+                    reply_to: ReplyTo::Member,
+                };
+                let header = RequestHeader { xid: cxid, op };
+                let mut reader = Reader::new(body, "Request");
+                let tree = &self.replica.tree;
+                prep.prepare_request(tree, requester, header, &mut reader, at)
+                    .err()
+            }
+        };
+        if let Some(code) = rejection {
+            prep.propose_error(session, cxid, code, at);
+        }
+    }
+
+    /// The leader still leads, and the replica has all that was agreed on when it was asked.
+    pub(super) fn on_synced(&mut self, sync_id: u64, at: Timestamp) {
+        let now = at.now;
+        let Some(quorum) = &mut self.quorum else {
+            return;
+        };
+        if quorum.initial_sync == Some(sync_id) {
+            quorum.initial_sync = None;
+            self.start_serving();
+            return;
+        }
+        let conn = match quorum.sync_waiters.remove(&sync_id) {
+            Some(SyncWaiter::Client(conn)) => conn,
+            Some(SyncWaiter::SessionMove(to, session)) => return self.finish_move(session, to, at),
+            // No member can have created it before the revalidation arrived.
+            Some(SyncWaiter::UnknownSession(from, session)) => {
+                return quorum.zab.reply_to_revalidation(from, session, false);
+            }
+            None => return,
+        };
+        let Some(state) = self.replica.conns.get_mut(&conn) else {
+            return;
+        };
+        let is_handshake = |leader_request: &LeaderRequest| matches!(leader_request.kind, LeaderRequestKind::RevalidateSync(id) if id == sync_id);
+        if state.queue.pop_leader_request_if(is_handshake).is_some() {
+            return self.finish_handshake(conn);
+        }
+        let is_this_sync = |leader_request: &LeaderRequest| matches!(leader_request.kind, LeaderRequestKind::Sync(id, _) if id == sync_id);
+        let Some(LeaderRequest {
+            kind: LeaderRequestKind::Sync(_, body),
+            xid,
+            received_at: received,
+            ..
+        }) = state.queue.pop_leader_request_if(is_this_sync)
+        else {
+            return;
+        };
+        self.replica
+            .record_latency(conn, OpCode::SYNC, received, now);
+        self.replica.flush_notifications(conn);
+        let header = ReplyHeader {
+            xid,
+            zxid: self.replica.tree.last_zxid(),
+            err: ErrorCode::OK,
+        };
+        // It was read before it was sent.
+        if let Ok(PathRequest { path }) = PathRequest::decode(&mut Reader::new(&body, "Sync")) {
+            self.replica
+                .send_reply(conn, header, &PathResponse { path });
+        }
+        self.replica.schedule_queued_requests(conn);
+        self.flush_leader_requests(conn, now);
+    }
+}
+
+/// Whether a request can be read to its end.
+fn is_well_formed(op: OpCode, body: &Bytes) -> bool {
+    let mut reader = Reader::new(body, "Request");
+    match op {
+        OpCode::SYNC => PathRequest::decode(&mut reader).is_ok(),
+        OpCode::MULTI => loop {
+            match MultiOp::decode_next(&mut reader) {
+                Ok(Some(_)) => {}
+                Ok(None) => return true,
+                Err(_) => return false,
+            }
+        },
+        _ => Request::decode(op, &mut reader).is_ok(),
+    }
+}

@@ -1,0 +1,291 @@
+//! Sessions that reconnect: revalidation with the leader, and fencing of older connections.
+//!
+//! Once a session has attached to a connection, no request from an older one may commit.
+//!
+//! * **On one member**, the handshake closes the older connection.
+//! * **Within an epoch**, the leader rejects requests from any member but the session's owner, as
+//!   Apache ZooKeeper's does. The handshake completes only after everything proposed earlier has
+//!   been applied, so the new connection sees the outcome of the old one's requests.
+//! * **Across epochs**, ownership is lost with the leader. Apache closes all connections for an
+//!   election. To keep them, our leader logs each move as a no-op transaction. A member applies it
+//!   before it serves again, and closes its connection for that session. Where the log may lack a
+//!   move, the member closes them all.
+//! * **A delayed handshake** takes the session back from a newer connection. A write that the
+//!   client sends after the connect response is current all the same. A pipelined one may not be,
+//!   so it is rejected unless the handshake is known to be the newest (see `replica::moves`).
+
+use zk_proto::quorum::TouchedSession;
+use zk_proto::session::ConnectRequest;
+use zk_proto::{ErrorCode, OpCode, SessionId, Xid};
+use zk_zab::QuorumConnId;
+
+use super::{SyncWaiter, zab_time};
+use crate::pipeline::admin::range_after;
+use crate::pipeline::prep::Timestamp;
+use crate::pipeline::replica::conn::{
+    CloseReason, Conn, LeaderRequest, LeaderRequestKind, QueueItem,
+};
+use crate::pipeline::replica::moves::SESSION_MOVE_CXID;
+use crate::pipeline::{ConnId, Engine};
+use crate::session::password;
+use crate::session::tracker::TouchOutcome;
+use crate::time::Time;
+
+impl Engine {
+    /// Handles a handshake for an existing session.
+    pub(in crate::pipeline) fn submit_revalidation(
+        &mut self,
+        conn: ConnId,
+        request: &ConnectRequest,
+        now: Time,
+    ) {
+        let session = request.session_id;
+        self.replica.counters.revalidations += 1;
+        // Checked before anything else: ids can be guessed, and a wrong guess must not cut the rightful client's connection.
+        if !password::verify(
+            self.config.secret.as_ref(),
+            session,
+            request.passwd.as_bytes(),
+        ) {
+            self.replica.send_connect_response(conn, None);
+            self.replica.close(conn, CloseReason::SessionRejected);
+            return;
+        }
+        // The leader cannot tell this member's connections apart, so nothing from the old one may
+        // follow the revalidation.
+        self.replica.fence(session);
+        let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
+        else {
+            return;
+        };
+        state.set_session(session);
+        state.last_zxid_seen = request.last_zxid_seen;
+        let request = LeaderRequest {
+            kind: LeaderRequestKind::Revalidate,
+            xid: Xid(0),
+            received_at: now,
+            is_sent: false,
+            _in_flight: quorum.in_flight.add(0),
+        };
+        state
+            .queue
+            .push_back(QueueItem::Leader(Box::new(request)), 0);
+        self.flush_leader_requests(conn, now);
+    }
+
+    /// On joining `epoch`, closes the connections unless the log shows every move since this member
+    /// last had a leader.
+    pub(super) fn fence_unverifiable_connections(&mut self, epoch: u32) {
+        let Some(quorum) = &mut self.quorum else {
+            return;
+        };
+        // The new leader must be ours too. Apache's does not renew a session on a forwarded write,
+        // so the write would not prove to a lock holder that its earlier pings were counted.
+        let current = quorum.zab.leader_has_extensions(epoch).then_some(epoch);
+        let previous = std::mem::replace(&mut self.replica.moves.logged_epoch, current);
+        if current.is_some() && previous.is_some_and(|previous| previous + 1 == epoch) {
+            return;
+        }
+        let owners: Vec<_> = self.replica.session_conns.values().copied().collect();
+        for conn in owners {
+            // A session whose id the client does not know yet cannot have moved.
+            let state = self.replica.conns.get(&conn);
+            if !state.is_some_and(|state| is_awaiting_new_session(state)) {
+                self.replica.close(conn, CloseReason::OwnershipUnknown);
+            }
+        }
+        self.replica.pending_closes.clear();
+    }
+
+    /// Resumes the next connection that was kept through an election. Returns false if there is
+    /// nothing to do.
+    pub(super) fn resume_next_conn(&mut self, now: Time) -> bool {
+        let Some(quorum) = &mut self.quorum else {
+            return false;
+        };
+        let Some(last) = quorum.resume_cursor else {
+            return false;
+        };
+        let next = self.replica.conns.range(range_after(last)).next();
+        let next = next.map(|(conn, _)| *conn);
+        quorum.resume_cursor = next.map(Some);
+        if let Some(conn) = next {
+            self.flush_leader_requests(conn, now);
+            self.replica.mark_dirty(conn);
+        }
+        true
+    }
+
+    /// Handles REVALIDATE on the leader.
+    ///
+    /// Either reply waits for a quorum. A deposed leader must not attach a session, nor report one
+    /// as expired that lives on under its successor (K2).
+    pub(super) fn on_revalidate(
+        &mut self,
+        from: QuorumConnId,
+        session: TouchedSession,
+        at: Timestamp,
+    ) {
+        let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
+            return;
+        };
+        if !quorum.zab.is_connected(from) {
+            return;
+        }
+        let TouchedSession { id, timeout } = session;
+        match prep.tracker.touch(id, timeout, at.now) {
+            TouchOutcome::Alive => {
+                let waiting = quorum.pending_moves.entry(id).or_default();
+                waiting.push(from);
+                if waiting.len() == 1 {
+                    self.start_move(id, from, at);
+                }
+            }
+            // Answered when the closeSession commits.
+            TouchOutcome::Closing => drop(quorum.close_waiters.insert((id, from))),
+            TouchOutcome::Unknown => {
+                self.start_leader_sync(SyncWaiter::UnknownSession(from, id), at.now)
+            }
+        }
+    }
+
+    /// Makes `to` the session's owner, logs the move, and waits for it to commit.
+    fn start_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
+        let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
+            return;
+        };
+        // The epoch is about to end, and the member revalidates in the next one.
+        if quorum.zab.next_zxid().is_none() {
+            return;
+        }
+        quorum.session_owners.insert(session, to);
+        prep.propose_error(session, SESSION_MOVE_CXID, ErrorCode::SESSION_MOVED, at);
+        self.propose_prepared();
+        self.start_leader_sync(SyncWaiter::SessionMove(to, session), at.now);
+    }
+
+    /// Replies to the member that a session has moved to, and starts its next move.
+    ///
+    /// Moves of one session take turns, so that a member receives this reply before the transaction
+    /// that takes the session away again.
+    pub(super) fn finish_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
+        let Some(quorum) = &mut self.quorum else {
+            return;
+        };
+        let mut waiting = quorum.pending_moves.remove(&session).unwrap_or_default();
+        let covered = waiting.iter().take_while(|from| **from == to).count();
+        for _ in waiting.drain(..covered) {
+            quorum.zab.reply_to_revalidation(to, session, true);
+        }
+        if let Some(&next) = waiting.first() {
+            quorum.pending_moves.insert(session, waiting);
+            self.start_move(session, next, at);
+        }
+    }
+
+    fn start_leader_sync(&mut self, waiter: SyncWaiter, now: Time) {
+        if let Some(quorum) = &mut self.quorum {
+            let sync_id = quorum.request_ids.next_sync_id();
+            quorum.sync_waiters.insert(sync_id, waiter);
+            quorum.zab.sync(zab_time(now), sync_id);
+        }
+    }
+
+    /// On the leader, rejects pending revalidations of a session whose closeSession has committed.
+    pub(super) fn on_session_closed(&mut self, session: SessionId) {
+        let Some(quorum) = &mut self.quorum else {
+            return;
+        };
+        quorum.session_owners.remove(&session);
+        let pending_moves = quorum.pending_moves.remove(&session).unwrap_or_default();
+        let close_waiters = quorum.close_waiters.iter().filter(|(id, _)| *id == session);
+        for from in close_waiters.map(|(_, from)| *from).chain(pending_moves) {
+            quorum.zab.reply_to_revalidation(from, session, false);
+        }
+        quorum.close_waiters.retain(|(id, _)| *id != session);
+    }
+
+    /// Handles the leader's reply to REVALIDATE.
+    pub(super) fn on_revalidated(&mut self, session: SessionId, is_valid: bool, now: Time) {
+        let Some(quorum) = &mut self.quorum else {
+            return;
+        };
+        let mut waiting = quorum
+            .pending_revalidations
+            .remove(&session)
+            .unwrap_or_default();
+        if !is_valid {
+            // One reply covers all of them.
+            for conn in waiting {
+                self.reject_handshake(conn);
+            }
+            return;
+        }
+        let Some(conn) = waiting.pop_front() else {
+            return;
+        };
+        let is_superseded = !waiting.is_empty();
+        if is_superseded {
+            quorum.pending_revalidations.insert(session, waiting);
+        }
+        let Some(state) = self.replica.conns.get_mut(&conn) else {
+            return;
+        };
+        let is_handshake =
+            |request: &LeaderRequest| matches!(request.kind, LeaderRequestKind::Revalidate);
+        let Some(mut request) = state.queue.pop_leader_request_if(is_handshake) else {
+            return;
+        };
+        if is_superseded {
+            // The leader may have logged one move for this handshake and the next.
+            if self.replica.sessions.contains_key(&session) {
+                let zxid = self.replica.tree.last_zxid();
+                self.replica.moves.record(session, zxid);
+            }
+            self.replica.send_connect_response(conn, Some(session));
+            self.replica.close(conn, CloseReason::SessionMoved);
+            return;
+        }
+        self.replica.session_conns.insert(session, conn);
+        if self.replica.moves.logged_epoch.is_some() {
+            return self.finish_handshake(conn);
+        }
+        // Apache's leader replies at once, while the old connection's writes may be in flight.
+        request.kind = LeaderRequestKind::RevalidateSync(quorum.request_ids.next_sync_id());
+        request.is_sent = false;
+        state
+            .queue
+            .push_front(QueueItem::Leader(Box::new(request)), 0);
+        self.flush_leader_requests(conn, now);
+    }
+
+    /// Sends the connect response, now that the session's earlier requests have been applied.
+    pub(super) fn finish_handshake(&mut self, conn: ConnId) {
+        let Some(state) = self.replica.conns.get_mut(&conn) else {
+            return;
+        };
+        // One of them may have been closeSession.
+        let session = state.session();
+        let Some(session) = session.filter(|id| self.replica.sessions.contains_key(id)) else {
+            return self.reject_handshake(conn);
+        };
+        state.may_be_stale =
+            state.is_pipelined && state.last_zxid_seen < self.replica.moves.min_zxid_seen(session);
+        self.replica.send_connect_response(conn, Some(session));
+        self.replica.mark_dirty(conn);
+    }
+
+    fn reject_handshake(&mut self, conn: ConnId) {
+        let state = self.replica.conns.get(&conn);
+        if state.is_some_and(|state| state.close_reason.is_none()) {
+            self.replica.send_connect_response(conn, None);
+            self.replica.close(conn, CloseReason::SessionRejected);
+        }
+    }
+}
+
+/// Returns whether a connection waits for its createSession to commit.
+fn is_awaiting_new_session(state: &Conn) -> bool {
+    let head = state.queue.front_leader_request().map(|head| &head.kind);
+    matches!(head, Some(LeaderRequestKind::Forward(request)) if request.op == OpCode::CREATE_SESSION)
+}

@@ -1,0 +1,166 @@
+//! The replies to writes.
+//!
+//! A leader knows what it has prepared. Every other member reads in the transaction what the reply has to say.
+
+use bytes::BytesMut;
+use zk_proto::jute::{Encode, Ustring};
+use zk_proto::session::{
+    CreateResponse, MultiResult, PathResponse, ReplyHeader, StatResponse, put_multi_end,
+};
+use zk_proto::txn::{Txn, decode_txn};
+use zk_proto::{ErrorCode, OpCode, Stat};
+
+use super::Replica;
+use super::reply::append_reply;
+use crate::pipeline::ConnId;
+use crate::pipeline::prep::PreparedTxn;
+use crate::pipeline::prep::outstanding::{OutstandingChanges, PendingTxn, PreparedOp};
+
+impl Replica {
+    /// Answers the first request of a connection, whose transaction was applied.
+    pub(super) fn reply_to_write(
+        &mut self,
+        conn: ConnId,
+        pending: &PendingTxn,
+        prepared: &PreparedTxn<'_>,
+        op: OpCode,
+        stats: &[Option<Stat>],
+    ) {
+        self.flush_notifications(conn);
+        let Some(state) = self
+            .conns
+            .get_mut(&conn)
+            .filter(|state| state.close_reason.is_none())
+        else {
+            return;
+        };
+        let is_multi = pending.header.op == OpCode::MULTI;
+        let mut operations = prepared.operations.clone();
+        // The end of a session, or whatever another member has prepared.
+        let decoded = match operations.clone().next() {
+            Some(PreparedOp::Encoded) => decode_txn(&pending.payload).ok().map(|(_, txn, _)| txn),
+            _ => None,
+        };
+        let err = match (operations.clone().next(), &decoded) {
+            (Some(PreparedOp::Error(code)), _) if !is_multi => *code,
+            (_, Some(Txn::Error(code))) => *code,
+            _ => ErrorCode::OK,
+        };
+        // A member counts the requests of its clients by itself.
+        let xid = state
+            .queue
+            .front_leader_request()
+            .map(|request| request.xid);
+        let header = ReplyHeader {
+            xid: xid.unwrap_or(pending.header.cxid),
+            zxid: pending.header.zxid,
+            err,
+        };
+        let counts = (&mut self.counters, &mut self.work);
+        append_reply(state, counts, header, |out| {
+            if let Some(txn) = &decoded {
+                return put_reply_from_txn(txn, op, stats, out);
+            }
+            if is_multi {
+                return put_multi_reply(operations, prepared.changes, stats, out);
+            }
+            let stat = stats.first().copied().flatten().unwrap_or_default();
+            match operations.next() {
+                Some(PreparedOp::Create { slot, .. }) => {
+                    let path = prepared.changes.path(*slot).0.into();
+                    if op == OpCode::CREATE {
+                        PathResponse { path }.encode(out);
+                    } else {
+                        CreateResponse { path, stat }.encode(out);
+                    }
+                }
+                Some(PreparedOp::SetData { .. } | PreparedOp::SetAcl { .. }) => {
+                    StatResponse { stat }.encode(out);
+                }
+                // A delete, the end of a session, or an error: the header says it all.
+                _ => {}
+            }
+        });
+        self.mark_dirty(conn);
+    }
+}
+
+/// Writes the body of the reply to a request of this kind from its transaction, and from the Stats that applying it gave.
+fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &mut BytesMut) {
+    let stat = stats.first().copied().flatten().unwrap_or_default();
+    match txn {
+        Txn::Multi(txns) => put_multi_reply_from_txns(txns, stats, out),
+        Txn::SetData(_) | Txn::SetAcl(_) | Txn::Reconfig(_) => StatResponse { stat }.encode(out),
+        _ => match created_path(txn) {
+            Some(path) if op == OpCode::CREATE => PathResponse { path }.encode(out),
+            Some(path) => CreateResponse { path, stat }.encode(out),
+            // A delete, the end of a session, or an error: the header says it all.
+            None => {}
+        },
+    }
+}
+
+fn put_multi_reply_from_txns(txns: &[Txn<'_>], stats: &[Option<Stat>], out: &mut BytesMut) {
+    let mut failed = txns.iter().any(|txn| matches!(txn, Txn::Error(_)));
+    for (index, txn) in txns.iter().enumerate() {
+        let stat = stats.get(index).copied().flatten().unwrap_or_default();
+        let result = match txn {
+            Txn::Error(code) => {
+                failed = true;
+                MultiResult::Error(*code)
+            }
+            // What came before the operation that failed is logged, and not done.
+            _ if failed => MultiResult::Error(ErrorCode::OK),
+            Txn::Create(create) => MultiResult::Create(create.path.clone()),
+            Txn::SetData(_) => MultiResult::SetData(stat),
+            Txn::Check(_) => MultiResult::Check,
+            _ => match created_path(txn) {
+                Some(path) => MultiResult::Create2(path, stat),
+                None => MultiResult::Delete,
+            },
+        };
+        result.encode(out);
+    }
+    put_multi_end(out);
+}
+
+/// The path of the node that a transaction creates.
+fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
+    match txn {
+        Txn::Create(create) | Txn::Create2(create) => Some(create.path.clone()),
+        Txn::CreateContainer(create) => Some(create.path.clone()),
+        Txn::CreateTtl(create) => Some(create.path.clone()),
+        _ => None,
+    }
+}
+
+/// Writes the body of a multi's reply, from its operations and the Stats that applying them gave.
+fn put_multi_reply<'a>(
+    operations: impl Iterator<Item = &'a PreparedOp>,
+    changes: &OutstandingChanges,
+    stats: &[Option<Stat>],
+    out: &mut BytesMut,
+) {
+    for (operation, stat) in operations.zip(stats) {
+        let stat = stat.unwrap_or_default();
+        let result = match operation {
+            PreparedOp::Create {
+                op: OpCode::CREATE,
+                slot,
+                ..
+            } => MultiResult::Create(changes.path(*slot).0.into()),
+            PreparedOp::Create { slot, .. } => {
+                MultiResult::Create2(changes.path(*slot).0.into(), stat)
+            }
+            PreparedOp::SetData { .. } => MultiResult::SetData(stat),
+            PreparedOp::Check => MultiResult::Check,
+            PreparedOp::Error(code) => MultiResult::Error(*code),
+            // A multi sets no access list and has no record to be read again.
+            PreparedOp::Delete { .. } | PreparedOp::SetAcl { .. } | PreparedOp::Encoded => {
+                MultiResult::Delete
+            }
+        };
+        result.encode(out);
+    }
+    put_multi_end(out);
+}

@@ -1,0 +1,513 @@
+//! `ElectionConnections`: which connections there are between election ports, who makes them, and what is said on a new one.
+//!
+//! Two members may call each other at the same moment, and one of them may have forgotten the connection that the other one still has. The rules, in
+//! `docs/reference/quorum-protocol.md`, leave one connection in the end, as those of Apache ZooKeeper do.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use zk_proto::quorum::{Notification, ServerId};
+
+/// After which pause somebody is called again; doubles up to the longest.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// A connection between election ports, by a number that is used once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ElectionConnId(pub u64);
+
+/// What to do about the connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectionAction {
+    /// Connect to the election port of this member, and greet. [`ElectionConnections::on_connect_result`] says what came of it.
+    Connect(ServerId),
+    /// Stop dialling this member, which has called itself. If it was not greeted yet, it must not be: by C3 that would end its connection.
+    CancelConnect(ServerId),
+    /// End this connection.
+    Close(ElectionConnId),
+    /// Say this on it.
+    Send(ElectionConnId, Notification),
+    /// There is a connection to this member, or there is none any more.
+    ConnectivityChanged(ServerId, bool),
+}
+
+/// The connections of one member.
+#[derive(Debug)]
+pub struct ElectionConnections {
+    my_id: ServerId,
+    peers: BTreeMap<ServerId, Peer>,
+    actions: VecDeque<ConnectionAction>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    conn_id: Option<ElectionConnId>,
+    /// It is being dialled.
+    is_connecting: bool,
+    /// When to dial it, if there is no connection.
+    next_attempt: Duration,
+    backoff: Duration,
+    /// What it was told last, or is to be told.
+    last_notification: Option<Notification>,
+}
+
+impl ElectionConnections {
+    /// For this member, which is connected to all the others from now on.
+    #[must_use]
+    pub fn new(now: Duration, my_id: ServerId, peers: impl IntoIterator<Item = ServerId>) -> Self {
+        let new_peer = |id| {
+            let peer = Peer {
+                next_attempt: now,
+                backoff: INITIAL_BACKOFF,
+                ..Peer::default()
+            };
+            (id, peer)
+        };
+        let peers = peers.into_iter().filter(|id| *id != my_id);
+        Self {
+            my_id,
+            peers: peers.map(new_peer).collect(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// What is to be done next; `None` if nothing is.
+    pub fn poll_action(&mut self) -> Option<ConnectionAction> {
+        self.actions.pop_front()
+    }
+
+    /// When to call [`tick`](Self::tick).
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let disconnected = self.peers.values();
+        let disconnected =
+            disconnected.filter(|peer| peer.conn_id.is_none() && !peer.is_connecting);
+        disconnected.map(|peer| peer.next_attempt).min()
+    }
+
+    /// Dials whoever is due.
+    pub fn tick(&mut self, now: Duration) {
+        for (id, peer) in &mut self.peers {
+            if peer.conn_id.is_none() && !peer.is_connecting && peer.next_attempt <= now {
+                peer.is_connecting = true;
+                self.actions.push_back(ConnectionAction::Connect(*id));
+            }
+        }
+    }
+
+    /// Tells a member, at once or as soon as there is a connection. C5: only the newest is said.
+    pub fn send(&mut self, to: ServerId, notification: Notification) {
+        if let Some(peer) = self.peers.get_mut(&to) {
+            if let Some(conn_id) = peer.conn_id {
+                self.actions
+                    .push_back(ConnectionAction::Send(conn_id, notification.clone()));
+            }
+            peer.last_notification = Some(notification);
+        }
+    }
+
+    /// A member was dialled and greeted, or could not be reached.
+    pub fn on_connect_result(
+        &mut self,
+        now: Duration,
+        to: ServerId,
+        conn_id: Option<ElectionConnId>,
+    ) {
+        let Some(peer) = self.peers.get_mut(&to) else {
+            return;
+        };
+        peer.is_connecting = false;
+        match conn_id {
+            Some(conn_id) if to < self.my_id => self.register_connection(now, to, conn_id),
+            conn_id => {
+                // C2: it has been greeted, and calls back.
+                self.actions.extend(conn_id.map(ConnectionAction::Close));
+                peer.schedule_retry(now);
+            }
+        }
+    }
+
+    /// Somebody has dialled this member, and said who it is.
+    pub fn on_initial_message(&mut self, now: Duration, from: ServerId, conn_id: ElectionConnId) {
+        let Some(peer) = self.peers.get_mut(&from) else {
+            // C6
+            self.actions.push_back(ConnectionAction::Close(conn_id));
+            return;
+        };
+        if from > self.my_id {
+            return self.register_connection(now, from, conn_id);
+        }
+        // C3: it has no connection, whatever we believe.
+        self.actions.push_back(ConnectionAction::Close(conn_id));
+        if let Some(old) = peer.conn_id.take() {
+            self.actions.push_back(ConnectionAction::Close(old));
+            self.actions
+                .push_back(ConnectionAction::ConnectivityChanged(from, false));
+        }
+        peer.next_attempt = now;
+        self.tick(now);
+    }
+
+    /// This connection has ended.
+    pub fn on_disconnect(&mut self, now: Duration, conn_id: ElectionConnId) {
+        let mut peers = self.peers.iter_mut();
+        if let Some((id, peer)) = peers.find(|(_, peer)| peer.conn_id == Some(conn_id)) {
+            peer.conn_id = None;
+            peer.schedule_retry(now);
+            self.actions
+                .push_back(ConnectionAction::ConnectivityChanged(*id, false));
+        }
+    }
+
+    /// C4
+    fn register_connection(&mut self, now: Duration, id: ServerId, conn_id: ElectionConnId) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        peer.backoff = INITIAL_BACKOFF;
+        peer.next_attempt = now;
+        if std::mem::take(&mut peer.is_connecting) {
+            self.actions.push_back(ConnectionAction::CancelConnect(id));
+        }
+        if let Some(old) = peer.conn_id.replace(conn_id) {
+            self.actions.push_back(ConnectionAction::Close(old));
+            self.actions
+                .push_back(ConnectionAction::ConnectivityChanged(id, false));
+        }
+        self.actions
+            .push_back(ConnectionAction::ConnectivityChanged(id, true));
+        // C5
+        let last = peer.last_notification.clone();
+        self.actions
+            .extend(last.map(|notification| ConnectionAction::Send(conn_id, notification)));
+    }
+}
+
+impl Peer {
+    fn schedule_retry(&mut self, now: Duration) {
+        self.next_attempt = now.saturating_add(self.backoff);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zk_proto::quorum::{PeerState, Vote};
+
+    use super::*;
+
+    const NOW: Duration = Duration::from_secs(7);
+
+    fn notification(round: i64) -> Notification {
+        Notification {
+            state: PeerState::Looking,
+            vote: Vote::default(),
+            round,
+            config: None,
+        }
+    }
+
+    /// Member 2 of three.
+    struct Fixture(ElectionConnections);
+
+    impl Fixture {
+        fn new() -> Self {
+            let mut fixture = Self(ElectionConnections::new(
+                NOW,
+                ServerId(2),
+                [1, 2, 3].map(ServerId),
+            ));
+            fixture.0.tick(NOW);
+            assert_eq!(
+                fixture.take_actions(),
+                [
+                    ConnectionAction::Connect(ServerId(1)),
+                    ConnectionAction::Connect(ServerId(3))
+                ]
+            );
+            fixture
+        }
+
+        fn take_actions(&mut self) -> Vec<ConnectionAction> {
+            std::iter::from_fn(|| self.0.poll_action()).collect()
+        }
+    }
+
+    #[test]
+    fn c1_higher_sid_keeps_outbound_connection() {
+        let mut fixture = Fixture::new();
+        fixture.0.send(ServerId(1), notification(1));
+        assert_eq!(fixture.take_actions(), []);
+        fixture
+            .0
+            .on_connect_result(NOW, ServerId(1), Some(ElectionConnId(1)));
+        let connected = ConnectionAction::ConnectivityChanged(ServerId(1), true);
+        assert_eq!(
+            fixture.take_actions(),
+            [
+                connected,
+                ConnectionAction::Send(ElectionConnId(1), notification(1))
+            ]
+        );
+        fixture.0.send(ServerId(1), notification(2));
+        assert_eq!(
+            fixture.take_actions(),
+            [ConnectionAction::Send(ElectionConnId(1), notification(2))]
+        );
+    }
+
+    #[test]
+    fn c2_lower_sid_closes_outbound_and_accepts_inbound() {
+        let mut fixture = Fixture::new();
+        fixture
+            .0
+            .on_connect_result(NOW, ServerId(3), Some(ElectionConnId(1)));
+        assert_eq!(
+            fixture.take_actions(),
+            [ConnectionAction::Close(ElectionConnId(1))]
+        );
+        fixture
+            .0
+            .on_initial_message(NOW, ServerId(3), ElectionConnId(2));
+        assert_eq!(
+            fixture.take_actions(),
+            [ConnectionAction::ConnectivityChanged(ServerId(3), true)]
+        );
+        assert_eq!(fixture.0.next_deadline(), None);
+    }
+
+    #[test]
+    fn c3_initial_message_from_lower_sid_triggers_reconnect() {
+        let mut fixture = Fixture::new();
+        fixture
+            .0
+            .on_connect_result(NOW, ServerId(1), Some(ElectionConnId(1)));
+        fixture.take_actions();
+        fixture
+            .0
+            .on_initial_message(NOW, ServerId(1), ElectionConnId(2));
+        let expected = [
+            ConnectionAction::Close(ElectionConnId(2)),
+            ConnectionAction::Close(ElectionConnId(1)),
+            ConnectionAction::ConnectivityChanged(ServerId(1), false),
+            ConnectionAction::Connect(ServerId(1)),
+        ];
+        assert_eq!(fixture.take_actions(), expected);
+        // It may greet again before it hears us.
+        fixture
+            .0
+            .on_initial_message(NOW, ServerId(1), ElectionConnId(3));
+        assert_eq!(
+            fixture.take_actions(),
+            [ConnectionAction::Close(ElectionConnId(3))]
+        );
+    }
+
+    /// What happens between the members 1 and 2, whose messages take this long.
+    struct LatencySim {
+        members: [ElectionConnections; 2],
+        latency: Duration,
+        now: Duration,
+        /// When it happens, at which of them, and what.
+        scheduled: Vec<(Duration, usize, Event)>,
+        last_conn_id: u64,
+        /// Which attempts to connect were not given up.
+        pending_connects: [Option<u64>; 2],
+        /// When there was a new connection the last time.
+        last_change: Duration,
+    }
+
+    #[derive(Debug, Clone, Copy)]
+    enum Event {
+        ConnectCompleted(u64),
+        InitialMessageReceived(ElectionConnId),
+        Disconnected(ElectionConnId),
+    }
+
+    impl LatencySim {
+        fn new(latency: Duration) -> Self {
+            let member = |id| ElectionConnections::new(NOW, ServerId(id), [1, 2].map(ServerId));
+            Self {
+                members: [member(1), member(2)],
+                latency,
+                now: NOW,
+                scheduled: Vec::new(),
+                last_conn_id: 0,
+                pending_connects: [None; 2],
+                last_change: NOW,
+            }
+        }
+
+        fn id(index: usize) -> ServerId {
+            ServerId([1, 2][index])
+        }
+
+        fn run_actions(&mut self, index: usize) {
+            let peer = 1 - index;
+            while let Some(action) = self.members[index].poll_action() {
+                match action {
+                    ConnectionAction::Connect(_) => {
+                        self.last_conn_id += 1;
+                        self.pending_connects[index] = Some(self.last_conn_id);
+                        let completes_at = self.now + 2 * self.latency;
+                        self.scheduled.push((
+                            completes_at,
+                            index,
+                            Event::ConnectCompleted(self.last_conn_id),
+                        ));
+                    }
+                    ConnectionAction::CancelConnect(_) => self.pending_connects[index] = None,
+                    ConnectionAction::Close(conn_id) => {
+                        let arrives_at = self.now + self.latency;
+                        self.scheduled
+                            .push((arrives_at, peer, Event::Disconnected(conn_id)));
+                    }
+                    ConnectionAction::ConnectivityChanged(..) => self.last_change = self.now,
+                    ConnectionAction::Send(..) => {}
+                }
+            }
+        }
+
+        /// When the connection between them is the last one.
+        fn time_to_stabilize(mut self, end: Duration) -> Duration {
+            while self.now < end {
+                for index in 0..2 {
+                    self.members[index].tick(self.now);
+                    self.run_actions(index);
+                }
+                // What is sent earlier comes earlier.
+                let due =
+                    (0..self.scheduled.len()).filter(|next| self.scheduled[*next].0 <= self.now);
+                if let Some(next) = due.min_by_key(|next| self.scheduled[*next].0) {
+                    let (_, index, event) = self.scheduled.remove(next);
+                    match event {
+                        Event::ConnectCompleted(conn_id)
+                            if self.pending_connects[index] == Some(conn_id) =>
+                        {
+                            self.pending_connects[index] = None;
+                            let arrival = (
+                                self.now + self.latency,
+                                1 - index,
+                                Event::InitialMessageReceived(ElectionConnId(conn_id)),
+                            );
+                            self.scheduled.push(arrival);
+                            self.members[index].on_connect_result(
+                                self.now,
+                                Self::id(1 - index),
+                                Some(ElectionConnId(conn_id)),
+                            );
+                        }
+                        Event::ConnectCompleted(_) => {}
+                        Event::InitialMessageReceived(conn_id) => self.members[index]
+                            .on_initial_message(self.now, Self::id(1 - index), conn_id),
+                        Event::Disconnected(conn_id) => {
+                            self.members[index].on_disconnect(self.now, conn_id)
+                        }
+                    }
+                    self.run_actions(index);
+                    continue;
+                }
+                let deadlines = self
+                    .members
+                    .iter()
+                    .filter_map(ElectionConnections::next_deadline);
+                let next = deadlines.chain(self.scheduled.iter().map(|(due, ..)| *due));
+                self.now = next.min().unwrap_or(end).max(self.now);
+            }
+            self.last_change - NOW
+        }
+    }
+
+    #[test]
+    fn c3_connection_stabilizes_under_high_latency() {
+        for latency in [1, 20, 26, 40, 75, 150, 400] {
+            let latency = Duration::from_millis(latency);
+            let elapsed =
+                LatencySim::new(latency).time_to_stabilize(NOW + Duration::from_secs(600));
+            assert!(
+                elapsed <= 20 * latency,
+                "{latency:?} away, they go on calling each other for {elapsed:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn c4_newer_connection_replaces_older() {
+        let mut fixture = Fixture::new();
+        fixture
+            .0
+            .on_initial_message(NOW, ServerId(3), ElectionConnId(1));
+        fixture.take_actions();
+        fixture
+            .0
+            .on_initial_message(NOW, ServerId(3), ElectionConnId(2));
+        let expected = [
+            ConnectionAction::Close(ElectionConnId(1)),
+            ConnectionAction::ConnectivityChanged(ServerId(3), false),
+            ConnectionAction::ConnectivityChanged(ServerId(3), true),
+        ];
+        assert_eq!(fixture.take_actions(), expected);
+        fixture.0.on_disconnect(NOW, ElectionConnId(1));
+        assert_eq!(fixture.take_actions(), []);
+    }
+
+    #[test]
+    fn c5_last_notification_is_resent_on_new_connection() {
+        let mut fixture = Fixture::new();
+        for round in 1..4 {
+            fixture.0.send(ServerId(3), notification(round));
+        }
+        fixture.0.on_connect_result(NOW, ServerId(3), None);
+        for conn_id in 1..3 {
+            fixture
+                .0
+                .on_initial_message(NOW, ServerId(3), ElectionConnId(conn_id));
+            let connected = ConnectionAction::ConnectivityChanged(ServerId(3), true);
+            assert_eq!(
+                fixture.take_actions(),
+                [
+                    connected,
+                    ConnectionAction::Send(ElectionConnId(conn_id), notification(3))
+                ]
+            );
+            fixture.0.on_disconnect(NOW, ElectionConnId(conn_id));
+            assert_eq!(
+                fixture.take_actions(),
+                [ConnectionAction::ConnectivityChanged(ServerId(3), false)]
+            );
+        }
+    }
+
+    #[test]
+    fn c6_connection_from_unknown_or_own_sid_is_closed() {
+        let mut fixture = Fixture::new();
+        for from in [2, 9] {
+            fixture
+                .0
+                .on_initial_message(NOW, ServerId(from), ElectionConnId(1));
+            assert_eq!(
+                fixture.take_actions(),
+                [ConnectionAction::Close(ElectionConnId(1))]
+            );
+        }
+    }
+
+    #[test]
+    fn c7_unreachable_peer_is_retried_with_backoff() {
+        let mut fixture = Fixture::new();
+        let (mut now, mut backoffs) = (NOW, Vec::new());
+        for _ in 0..10 {
+            fixture.0.on_connect_result(now, ServerId(1), None);
+            let next = fixture.0.next_deadline().unwrap();
+            backoffs.push((next - now).as_millis());
+            now = next;
+            fixture.0.tick(now);
+            assert_eq!(
+                fixture.take_actions(),
+                [ConnectionAction::Connect(ServerId(1))]
+            );
+        }
+        assert_eq!(backoffs[..6], [50, 100, 200, 400, 800, 1000]);
+        assert_eq!(backoffs[9], 1000);
+    }
+}
