@@ -79,8 +79,8 @@ pub fn tree(addr: SocketAddr) -> io::Result<Tree> {
                 .children
                 .unwrap_or_default();
             for name in children {
-                let slash = if path == "/" { "" } else { &path };
-                queue.push(format!("{slash}/{}", name.or_empty()));
+                let parent = if path == "/" { "" } else { &path };
+                queue.push(format!("{parent}/{}", name.or_empty()));
             }
             let frame = recv_reply(&mut connection, OpCode::GET_DATA, data)?;
             let GetDataResponse { data, stat } = decode(&frame)?;
@@ -120,9 +120,9 @@ pub fn diff(left: &Tree, right: &Tree) -> String {
     let mut text = String::new();
     let paths: std::collections::BTreeSet<_> = left.keys().chain(right.keys()).collect();
     for path in paths {
-        let (ours, theirs) = (left.get(path), right.get(path));
-        if ours != theirs {
-            let _ = writeln!(text, "{path}:\n  {ours:?}\n  {theirs:?}");
+        let (left_node, right_node) = (left.get(path), right.get(path));
+        if left_node != right_node {
+            let _ = writeln!(text, "{path}:\n  {left_node:?}\n  {right_node:?}");
         }
     }
     text

@@ -217,13 +217,13 @@ fn index_by_inode(directory: &Path, files: &mut HashMap<u64, PathBuf>) -> io::Re
 fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
     let (mut changes, mut rest) = (Vec::new(), journal);
     while let Some((head, tail)) = rest.split_first_chunk::<24>() {
-        let number = |at: usize| {
-            let bytes = head[at..at + 8].try_into();
+        let read_u64 = |pos: usize| {
+            let bytes = head[pos..pos + 8].try_into();
             u64::from_ne_bytes(bytes.expect("eight bytes"))
         };
-        let (offset, length, size) = (number(0), number(8), number(16));
-        let old = length.min(size.saturating_sub(offset)) as usize;
-        let Some((bytes, tail)) = tail.split_at_checked(old) else {
+        let (offset, length, size) = (read_u64(0), read_u64(8), read_u64(16));
+        let overwritten_len = length.min(size.saturating_sub(offset)) as usize;
+        let Some((bytes, tail)) = tail.split_at_checked(overwritten_len) else {
             break;
         };
         let bytes = bytes.to_vec();
@@ -244,12 +244,12 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
     let mut persisted_changes: Box<dyn FnMut(u64) -> usize> = match rng {
         None => Box::new(|_| 0),
         Some(rng) => {
-            let (is_torn, until) = (rng.bool(), rng.usize(..=changes.len()));
+            let (is_torn, persisted_count) = (rng.bool(), rng.usize(..=changes.len()));
             Box::new(move |sector| match is_torn {
                 true => *sectors
                     .entry(sector)
                     .or_insert_with(|| rng.usize(..=changes.len())),
-                false => until,
+                false => persisted_count,
             })
         }
     };
@@ -257,11 +257,11 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
     let size = changes
         .get(persisted_changes(u64::MAX))
         .map(|change| change.size);
-    for (at, change) in changes.iter().enumerate().rev() {
+    for (index, change) in changes.iter().enumerate().rev() {
         let (mut from, end) = (change.offset, change.offset + change.length);
         while from < end {
             let to = end.min((from / SECTOR_BYTES + 1) * SECTOR_BYTES);
-            if persisted_changes(from / SECTOR_BYTES) <= at {
+            if persisted_changes(from / SECTOR_BYTES) <= index {
                 let mut old = vec![0; (to - from) as usize];
                 let start = change.bytes.len().min((from - change.offset) as usize);
                 let kept = old.len().min(change.bytes.len() - start);
@@ -313,10 +313,10 @@ mod tests {
             undo(file.as_file(), &changes, Some(&mut rng)).unwrap();
             let bytes = fs::read(file.path()).unwrap();
             assert!([600, 1500, 2000].contains(&bytes.len()));
-            for (at, sector) in bytes.chunks(SECTOR_BYTES as usize).enumerate() {
-                let mut kinds = sector.to_vec();
-                kinds.dedup();
-                seen.insert((at, kinds));
+            for (index, sector) in bytes.chunks(SECTOR_BYTES as usize).enumerate() {
+                let mut byte_runs = sector.to_vec();
+                byte_runs.dedup();
+                seen.insert((index, byte_runs));
             }
         }
         // The first sector: before, after the first change, after the second.

@@ -43,8 +43,8 @@ impl Certificates {
         let issuer = Some(&ca_issuer);
         this.issue("server", leaf, &local, issuer);
         this.issue("client", leaf, &["client.example.com"], issuer);
-        let elsewhere = this.issue("elsewhere", leaf, &["elsewhere.example.com"], issuer);
-        this.issue("forged", leaf, &local, Some(&elsewhere));
+        let wrong_host = this.issue("elsewhere", leaf, &["elsewhere.example.com"], issuer);
+        this.issue("forged", leaf, &local, Some(&wrong_host));
         this.issue("localhost", leaf, &["localhost"], issuer);
         this
     }

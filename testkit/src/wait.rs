@@ -62,16 +62,16 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
 pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut() -> T) -> T {
     const STABLE_SAMPLES: usize = 20;
     let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
-    let (mut last, mut same) = (sample().await, 0);
-    while same < STABLE_SAMPLES {
+    let (mut last, mut unchanged) = (sample().await, 0);
+    while unchanged < STABLE_SAMPLES {
         assert!(
             tokio::time::Instant::now() < deadline,
             "not the same for a while within {WAIT_TIMEOUT:?}: {what}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now = sample().await;
-        same = if now == last { same + 1 } else { 0 };
-        last = now;
+        let current = sample().await;
+        unchanged = if current == last { unchanged + 1 } else { 0 };
+        last = current;
     }
     last
 }

@@ -117,7 +117,12 @@ async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zx
 }
 
 /// Encodes a handshake, followed by a write with xid 1.
-fn pipelined(session: &ConnectResponse, seen: Zxid, path: &str, data: &[u8]) -> BytesMut {
+fn handshake_with_write(
+    session: &ConnectResponse,
+    seen: Zxid,
+    path: &str,
+    data: &[u8],
+) -> BytesMut {
     let mut bytes = raw::frame(&ConnectRequest {
         last_zxid_seen: seen,
         timeout: SESSION_TIMEOUT_MS,
@@ -158,7 +163,7 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
         let mut new = attach(second, &session).await;
         blocking(move || {
             let reconnect = |seen, byte| {
-                let bytes = pipelined(&session, seen, &path, &vec![byte; size]);
+                let bytes = handshake_with_write(&session, seen, &path, &vec![byte; size]);
                 let (head, rest) = bytes.split_at(bytes.len() - late);
                 let mut connection = open_and_send(first, head);
                 (finish_write(&mut connection, rest), connection)
@@ -196,7 +201,7 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     let leader = addr(ensemble, ensemble.wait_all_serving().await);
     let metrics = blocking(move || raw::four_letter(leader, "mntr").expect("a reply")).await;
     assert!(!metrics.contains("zk_snap_count\t0\n"), "{metrics}");
-    let bytes = pipelined(&session, seen, "/snap", b"old");
+    let bytes = handshake_with_write(&session, seen, "/snap", b"old");
     let reply = blocking(move || finish_write(&mut open_and_send(first, &bytes), &[])).await;
     assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
 }
@@ -209,7 +214,7 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
 pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble) {
     let first = addr(ensemble, 0);
     let (session, seen) = session_with_node(first, "/overtaken").await;
-    let bytes = pipelined(&session, seen, "/overtaken", b"old");
+    let bytes = handshake_with_write(&session, seen, "/overtaken", b"old");
     let length = u32::from_be_bytes(*bytes.first_chunk().expect("a frame"));
     let (handshake, write) = bytes.split_at(4 + length as usize);
     let revalidations = async |count: u32| {

@@ -329,13 +329,13 @@ pub struct SelectorRecipe {
     path: String,
 }
 
-type Run = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Send>>;
+type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Send>>;
 
 /// A term of a selector. Its run goes on in [`release`](Held::release) only: what is dropped here is dropped at its await point.
 pub struct SelectorTerm {
     term: GuardWatcher,
     done: oneshot::Sender<()>,
-    run: Mutex<Run>,
+    run: Mutex<RunFuture>,
 }
 
 impl Held for SelectorTerm {
@@ -366,7 +366,7 @@ impl LockRecipe for SelectorRecipe {
     async fn acquire(&self) -> Result<SelectorTerm, Error> {
         let selector = LeaderSelector::new(&self.client, &self.path)?;
         let (terms_tx, mut terms) = mpsc::unbounded_channel();
-        let mut run: Run = Box::pin(async move {
+        let mut run: RunFuture = Box::pin(async move {
             let work = |term| {
                 let (done, done_rx) = oneshot::channel();
                 terms_tx.send((term, done)).expect("somebody waits");

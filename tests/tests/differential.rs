@@ -27,12 +27,12 @@ use tests::differential::step::Step;
 use tests::differential::{ApacheVersion, Rules, explain, first_difference};
 use tests::target::{Kind, Target};
 
-fn number(name: &str, otherwise: u64) -> u64 {
+fn env_u64(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text
             .parse()
             .unwrap_or_else(|_| panic!("{name} is not a number: {text}")),
-        Err(_) => otherwise,
+        Err(_) => default,
     }
 }
 
@@ -46,28 +46,28 @@ fn options() -> Options {
 }
 
 /// Plays a history on a fresh server.
-fn on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
+fn run_on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Target::start_in(kind, options(), directory.path()).unwrap();
     execute(&mut server, CLIENTS, rules, steps).unwrap()
 }
 
-fn both(
+fn run_on_both(
     steps: &[Step],
-    judge: impl FnOnce(&[Step]) -> Trace + Send,
+    reference: impl FnOnce(&[Step]) -> Trace + Send,
     subject: impl FnOnce(&[Step]) -> Trace,
 ) -> (Trace, Trace) {
     std::thread::scope(|scope| {
-        let judged = scope.spawn(|| judge(steps));
-        let ours = subject(steps);
-        (judged.join().unwrap(), ours)
+        let handle = scope.spawn(|| reference(steps));
+        let actual = subject(steps);
+        (handle.join().unwrap(), actual)
     })
 }
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn a_seeded_history_looks_the_same_on_both_servers() {
-    let (judge, peer, found) = match Kind::from_env() {
+fn seeded_history_matches_apache_zookeeper() {
+    let (reference, version, discovered) = match Kind::from_env() {
         Kind::Apache39 => (
             Kind::Apache39,
             ApacheVersion::V39,
@@ -75,8 +75,8 @@ fn a_seeded_history_looks_the_same_on_both_servers() {
         ),
         _ => (Kind::Apache, ApacheVersion::V38, Distribution::debian()),
     };
-    let distribution = found.unwrap();
-    let seeds = match number("ZK_DIFF_SEED", 0) {
+    let distribution = discovered.unwrap();
+    let seeds = match env_u64("ZK_DIFF_SEED", 0) {
         0 => vec![1, 2, 3],
         seed => vec![seed],
     };
@@ -87,60 +87,60 @@ fn a_seeded_history_looks_the_same_on_both_servers() {
         Err(_) => Kind::Embedded,
     };
     for seed in seeds {
-        compare(
-            seed,
-            (judge, &distribution),
-            subject,
-            Rules { version: peer },
-        );
+        compare(seed, (reference, &distribution), subject, Rules { version });
     }
 }
 
-fn compare(seed: u64, (judge, distribution): (Kind, &Distribution), subject: Kind, rules: Rules) {
-    let count = usize::try_from(number("ZK_DIFF_OPS", 4000)).unwrap();
+fn compare(
+    seed: u64,
+    (reference, distribution): (Kind, &Distribution),
+    subject: Kind,
+    rules: Rules,
+) {
+    let count = usize::try_from(env_u64("ZK_DIFF_OPS", 4000)).unwrap();
     let steps = history(seed, count, rules);
-    let names = (format!("{judge:?}"), format!("{subject:?}"));
-    let judge = |steps: &[Step]| on(judge, rules, steps);
-    let subject = |steps: &[Step]| on(subject, rules, steps);
+    let names = (format!("{reference:?}"), format!("{subject:?}"));
+    let reference = |steps: &[Step]| run_on(reference, rules, steps);
+    let subject = |steps: &[Step]| run_on(subject, rules, steps);
 
     let started = Instant::now();
-    let (theirs, ours) = both(&steps, judge, subject);
+    let (expected, actual) = run_on_both(&steps, reference, subject);
     println!(
         "seed {seed}: {} steps in {:?}\n{}",
         steps.len(),
         started.elapsed(),
-        theirs.tally()
+        expected.tally()
     );
-    let Some(at) = first_difference(&theirs, &ours) else {
+    let Some(index) = first_difference(&expected, &actual) else {
         return;
     };
-    let steps = &steps[..=at];
+    let steps = &steps[..=index];
     eprintln!(
-        "seed {seed} differs at step {at}; shrinking\n{}",
+        "seed {seed} differs at step {index}; shrinking\n{}",
         explain(
-            &steps[at..],
-            (&names.0, &theirs.tail(at)),
-            (&names.1, &ours.tail(at))
+            &steps[index..],
+            (&names.0, &expected.tail(index)),
+            (&names.1, &actual.tail(index))
         )
     );
-    let limit = Duration::from_secs(number("ZK_DIFF_SHRINK_SECS", 120));
-    let many = ServerLauncher::start(distribution, &options()).map(Mutex::new);
-    let judge_many = |steps: &[Step]| match &many {
-        Ok(many) => {
-            let mut many = many.lock().unwrap();
-            many.start_fresh().unwrap();
-            execute(&mut *many, CLIENTS, rules, steps).unwrap()
+    let limit = Duration::from_secs(env_u64("ZK_DIFF_SHRINK_SECS", 120));
+    let launcher = ServerLauncher::start(distribution, &options()).map(Mutex::new);
+    let reused_reference = |steps: &[Step]| match &launcher {
+        Ok(launcher) => {
+            let mut launcher = launcher.lock().unwrap();
+            launcher.start_fresh().unwrap();
+            execute(&mut *launcher, CLIENTS, rules, steps).unwrap()
         }
         // No compiler: a process for each try.
-        Err(_) => judge(steps),
+        Err(_) => reference(steps),
     };
     let smallest = shrink(steps.to_vec(), limit, |steps| {
-        let (theirs, ours) = both(steps, judge_many, subject);
-        first_difference(&theirs, &ours).is_some()
+        let (expected, actual) = run_on_both(steps, reused_reference, subject);
+        first_difference(&expected, &actual).is_some()
     });
-    let (theirs, ours) = both(&smallest, judge, subject);
+    let (expected, actual) = run_on_both(&smallest, reference, subject);
     panic!(
         "seed {seed} (ZK_DIFF_SEED={seed} ZK_DIFF_OPS={count}): the smallest history found that differs:\n{}",
-        explain(&smallest, (&names.0, &theirs), (&names.1, &ours))
+        explain(&smallest, (&names.0, &expected), (&names.1, &actual))
     );
 }

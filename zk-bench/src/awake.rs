@@ -7,28 +7,28 @@
 use std::process::{Child, Command, Stdio};
 use std::thread::available_parallelism;
 
-use crate::failure::{Outcome, Tried};
+use crate::error::{BenchResult, Context};
 
 /// One idle loop per core, each in a process of its own, until dropped.
-pub(crate) struct Awake(Vec<Child>);
+pub(crate) struct IdleLoops(Vec<Child>);
 
-impl Awake {
+impl IdleLoops {
     /// Starts the loops. `chrt` comes with util-linux.
-    pub(crate) fn keep() -> Outcome<Self> {
-        let program = std::env::current_exe().tried(|| "find this program".into())?;
-        let cores = available_parallelism().tried(|| "count the cores".into())?;
+    pub(crate) fn start() -> BenchResult<Self> {
+        let program = std::env::current_exe().with_context(|| "find this program".into())?;
+        let cores = available_parallelism().with_context(|| "count the cores".into())?;
         let mut loops = Self(Vec::new());
         for _ in 0..cores.get() {
             let mut command = Command::new("chrt");
             command.args(["--idle", "0"]).arg(&program).arg("spin");
             let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-            loops.0.push(child.tried(|| "start chrt".into())?);
+            loops.0.push(child.with_context(|| "start chrt".into())?);
         }
         Ok(loops)
     }
 }
 
-impl Drop for Awake {
+impl Drop for IdleLoops {
     fn drop(&mut self) {
         for child in &mut self.0 {
             // One that has ended by itself needs no end.

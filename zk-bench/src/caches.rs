@@ -2,7 +2,7 @@
 //! Curator 5.4, in turn, on one server.
 //!
 //! Each library runs in a separate process, which opens the cache repeatedly until its speed is
-//! stable. The measurement is in [`follow`] and in `zk-bench/java/CuratorLoad.java`.
+//! stable. The measurement is in [`measure_cache`] and in `zk-bench/java/CuratorLoad.java`.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,29 +13,29 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use zk_recipes::CuratorCache;
 
-use crate::curator::{Contenders, curator_jars, start_curator};
-use crate::failure::{Failure, Outcome, Tried};
+use crate::curator::{LoadProcess, curator_jars, start_curator};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::goals::Verdict;
 use crate::procfs;
 use crate::recipes::{Load, Recipe, connect};
 use crate::sample::Spread;
-use crate::server::{Forcing, Kind, Programs, Server};
+use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::Span;
 
 /// What each node holds.
-const DATA: [u8; 100] = [b'x'; 100];
+const NODE_DATA: [u8; 100] = [b'x'; 100];
 /// How many children a node has. They are created in one transaction.
-const CHILDREN: usize = 1000;
+const CHILDREN_PER_PARENT: usize = 1000;
 /// How many such nodes there are in a part: the caches of Curator 5.4 end at 65,535 nodes (CURATOR-690), and it has one for each part.
-const PARENTS: usize = 50;
+const PARENTS_PER_SHARD: usize = 50;
 const PATH: &str = "/zk-bench-cache";
 
 const CLIENTS: [&str; 2] = ["zk-recipes", "Curator 5.4"];
 
 /// Name, field, unit in the figures, and what ours may be at most as a part of Curator's.
-const MEASURES: [(&str, &str, f64, Option<f64>); 4] = [
+const METRICS: [(&str, &str, f64, Option<f64>); 4] = [
     ("until live, ms", "live_ms", 1.0, Some(0.5)),
     ("process, MiB", "resident", 1_048_576.0, None),
     // The JVM's resident size reflects its heap settings, not the cache.
@@ -47,40 +47,40 @@ const MEASURES: [(&str, &str, f64, Option<f64>); 4] = [
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
     pub(crate) rounds: usize,
-    pub(crate) kinds: Vec<Kind>,
+    pub(crate) kinds: Vec<ServerKind>,
 }
 
 /// The figures of both libraries on one server, by round.
 pub(crate) struct Row {
-    kind: Kind,
-    figures: [Vec<Value>; 2],
+    kind: ServerKind,
+    results: [Vec<Value>; 2],
 }
 
 /// Follows the nodes with `zk-recipes`, and says what that took.
-pub(crate) fn follow(load: &Load) -> Outcome<Value> {
+pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
     /// Before this process had any cache.
-    static BEFORE: OnceLock<u64> = OnceLock::new();
+    static BASELINE_RSS: OnceLock<u64> = OnceLock::new();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.tried(|| "build a runtime".into())?;
+    let runtime = runtime.with_context(|| "build a runtime".into())?;
     let failed =
-        |error: &dyn std::fmt::Display| Failure::Deviation(format!("a cache failed: {error}"));
+        |error: &dyn std::fmt::Display| BenchError::Validation(format!("a cache failed: {error}"));
     runtime.block_on(async {
         let client = connect(&load.server)
             .await
             .map_err(|error| failed(&error))?;
         let process = std::process::id();
-        let before = *BEFORE.get_or_init(|| procfs::resident(process).unwrap_or(0));
-        let (cpu, begun) = (procfs::cpu_of(process)?, Instant::now());
+        let before = *BASELINE_RSS.get_or_init(|| procfs::resident_bytes(process).unwrap_or(0));
+        let (cpu, start) = (procfs::process_cpu_time(process)?, Instant::now());
         let cache =
             CuratorCache::start(&client, load.path.as_str()).map_err(|error| failed(&error))?;
         cache.wait_live().await.map_err(|error| failed(&error))?;
-        let (took, cpu) = (
-            begun.elapsed(),
-            procfs::cpu_of(process)?.saturating_sub(cpu),
+        let (elapsed, cpu) = (
+            start.elapsed(),
+            procfs::process_cpu_time(process)?.saturating_sub(cpu),
         );
-        let resident = procfs::resident(process)?;
+        let resident = procfs::resident_bytes(process)?;
         if cache.snapshot().len() != load.contenders {
             return Err(failed(&format!(
                 "{} nodes of {}",
@@ -91,7 +91,7 @@ pub(crate) fn follow(load: &Load) -> Outcome<Value> {
         drop(cache);
         client.close().await.map_err(|error| failed(&error))?;
         Ok(json!({
-            "live_ms": took.as_secs_f64() * 1e3,
+            "live_ms": elapsed.as_secs_f64() * 1e3,
             "resident": resident,
             "kept": resident.saturating_sub(before),
             "cpu_ms": cpu.as_secs_f64() * 1e3,
@@ -105,55 +105,55 @@ pub(crate) fn run(
     programs: &Programs,
     dir: &Path,
     bar: &ProgressBar,
-) -> Outcome<Vec<Row>> {
+) -> BenchResult<Vec<Row>> {
     let jars = curator_jars()?;
     programs.require(&plan.kinds)?;
     let scratch = tempfile::Builder::new().prefix("cache-").tempdir_in(dir);
-    let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
+    let scratch = scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
     bar.set_length((plan.kinds.len() * (plan.rounds + 1)) as u64);
     let mut rows = Vec::new();
-    for (at, kind) in plan.kinds.iter().enumerate() {
+    for (index, kind) in plan.kinds.iter().enumerate() {
         // New processes for each server: what one has kept is not the other's.
-        let ours = std::env::current_exe().tried(|| "find this program".into())?;
+        let exe = std::env::current_exe().with_context(|| "find this program".into())?;
         let mut clients = [
-            Contenders::start(Command::new(ours).arg("recipes"))?,
+            LoadProcess::start(Command::new(exe).arg("recipes"))?,
             start_curator(&jars, scratch.path())?,
         ];
-        let data = scratch.path().join(format!("server-{at}"));
-        let (server, _) = Server::start(*kind, programs, &data, Forcing::Off)?;
+        let data_dir = scratch.path().join(format!("server-{index}"));
+        let (server, _) = Server::start(*kind, programs, &data_dir, Fsync::Off)?;
         let addr = server.target().addr.to_string();
         bar.set_message(format!("{kind}: creating nodes"));
         let load = Load {
             recipe: Recipe::Cache,
             path: PATH.into(),
-            contenders: fill(&addr, plan.nodes)?,
+            contenders: create_nodes(&addr, plan.nodes)?,
             server: addr,
             span: Span {
-                warm: Duration::ZERO,
+                warm_up: Duration::ZERO,
                 measure: Duration::ZERO,
             },
         };
         let mut row = Row {
             kind: *kind,
-            figures: [Vec::new(), Vec::new()],
+            results: [Vec::new(), Vec::new()],
         };
-        let minimums = [warm_up::minimum(*kind), warm_up::JVM_MINIMUM];
+        let minimums = [warm_up::min_duration(*kind), warm_up::JVM_MIN_DURATION];
         for ((client, name), minimum) in clients.iter_mut().zip(CLIENTS).zip(minimums) {
             warm_up::until_stable(format!("{name} on {kind}"), minimum, || {
                 let live_ms = client.run(&load)?["live_ms"].as_f64();
-                let missing = || Failure::Missing(format!("{name} reported no time"));
+                let missing = || BenchError::Setup(format!("{name} reported no time"));
                 Ok(1e6 / live_ms.ok_or_else(missing)?)
             })?;
         }
         bar.inc(1);
         for round in 1..=plan.rounds {
             bar.set_message(format!("{kind}: round {round}"));
-            let mut turns: Vec<_> = clients.iter_mut().zip(&mut row.figures).collect();
+            let mut order: Vec<_> = clients.iter_mut().zip(&mut row.results).collect();
             if round % 2 == 1 {
-                turns.reverse();
+                order.reverse();
             }
-            for (client, figures) in turns {
-                figures.push(client.run(&load)?);
+            for (client, results) in order {
+                results.push(client.run(&load)?);
             }
             bar.inc(1);
         }
@@ -164,38 +164,39 @@ pub(crate) fn run(
 }
 
 /// Creates so many nodes, or up to a thousand more; returns how many there are in all.
-fn fill(server: &str, nodes: usize) -> Outcome<usize> {
+fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.tried(|| "build a runtime".into())?;
-    let filled = runtime.block_on(async {
+    let runtime = runtime.with_context(|| "build a runtime".into())?;
+    let created = runtime.block_on(async {
         let client = connect(server).await?;
         client.create(PATH, "").await?;
-        let parents = nodes.div_ceil(CHILDREN);
+        let parents = nodes.div_ceil(CHILDREN_PER_PARENT);
         for parent in 0..parents {
-            let part = format!("{PATH}/{}", parent / PARENTS);
-            if parent % PARENTS == 0 {
-                client.create(&part, "").await?;
+            let shard = format!("{PATH}/{}", parent / PARENTS_PER_SHARD);
+            if parent % PARENTS_PER_SHARD == 0 {
+                client.create(&shard, "").await?;
             }
             let mut multi = client.multi();
-            let parent = format!("{part}/{parent:04}");
+            let parent = format!("{shard}/{parent:04}");
             multi.create(&parent, "");
-            for child in 0..CHILDREN {
-                multi.create(format!("{parent}/node-{child:06}"), &DATA[..]);
+            for child in 0..CHILDREN_PER_PARENT {
+                multi.create(format!("{parent}/node-{child:06}"), &NODE_DATA[..]);
             }
             multi.commit().await?;
         }
         client.close().await?;
-        Ok(1 + parents.div_ceil(PARENTS) + parents * (1 + CHILDREN))
+        Ok(1 + parents.div_ceil(PARENTS_PER_SHARD) + parents * (1 + CHILDREN_PER_PARENT))
     });
-    filled.map_err(|error: zk_client::Error| Failure::Deviation(format!("create nodes: {error}")))
+    created
+        .map_err(|error: zk_client::Error| BenchError::Validation(format!("create nodes: {error}")))
 }
 
 impl Row {
-    fn all(&self, field: &str, unit: f64) -> [Option<Spread>; 2] {
-        self.figures.each_ref().map(|rounds| {
-            let values = rounds.iter().filter_map(|figures| figures[field].as_f64());
+    fn spreads(&self, field: &str, unit: f64) -> [Option<Spread>; 2] {
+        self.results.each_ref().map(|rounds| {
+            let values = rounds.iter().filter_map(|result| result[field].as_f64());
             Spread::of(values.map(|value| value / unit))
         })
     }
@@ -203,7 +204,7 @@ impl Row {
 
 /// The figures, and the goals.
 pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
-    let mut lines = Table::new(&[
+    let mut output = Table::new(&[
         "server",
         "what",
         CLIENTS[0],
@@ -213,14 +214,15 @@ pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
         "verdict",
     ]);
     for row in rows {
-        for (name, field, unit, must) in MEASURES {
-            let [ours, curator] = row.all(field, unit);
+        for (name, field, unit, must) in METRICS {
+            let [ours, curator] = row.spreads(field, unit);
             let ratio = ours
                 .zip(curator)
                 .map(|(ours, curator)| ours.median / curator.median);
-            let judged = ratio.filter(|_| must.is_some());
-            let verdict = judged.map(|ratio| Verdict::of(ratio, false, must, None).text(false));
-            lines.row(vec![
+            let gated_ratio = ratio.filter(|_| must.is_some());
+            let verdict =
+                gated_ratio.map(|ratio| Verdict::evaluate(ratio, false, must, None).text(false));
+            output.add_row(vec![
                 row.kind.to_string(),
                 name.to_owned(),
                 table::spread(ours),
@@ -237,15 +239,15 @@ pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
         procfs::load_average(),
         plan.rounds,
         plan.nodes,
-        DATA.len(),
-        lines.text()
+        NODE_DATA.len(),
+        output.text()
     )
 }
 
 /// Everything, each round by itself.
 pub(crate) fn json(plan: &Plan, rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
-        let [ours, curator] = &row.figures;
+        let [ours, curator] = &row.results;
         json!({ "server": row.kind.to_string(), CLIENTS[0]: ours, CLIENTS[1]: curator })
     });
     json!({
@@ -261,17 +263,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cache_is_judged_by_time_and_memory() {
-        let figures =
+    fn verdicts_cover_load_time_and_cache_memory_only() {
+        let result =
             |ms, resident| json!({ "live_ms": ms, "resident": resident, "kept": 1, "cpu_ms": 1 });
         let row = Row {
-            kind: Kind::Ours,
-            figures: [vec![figures(50, 600)], vec![figures(100, 1000)]],
+            kind: ServerKind::Ours,
+            results: [vec![result(50, 600)], vec![result(100, 1000)]],
         };
         let plan = Plan {
             nodes: 1,
             rounds: 1,
-            kinds: vec![Kind::Ours],
+            kinds: vec![ServerKind::Ours],
         };
         let text = text(&plan, &[row]);
         let verdict = |name: &str| {

@@ -8,12 +8,12 @@ use clap::{Args, Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::awake::{self, Awake};
+use crate::awake::{self, IdleLoops};
 use crate::compare::{self, Plan};
-use crate::failure::{Failure, Outcome, Tried};
-use crate::lifetime::{self, Stage};
+use crate::error::{BenchError, BenchResult, Context};
+use crate::lifecycle::{self, Harness};
 use crate::limits::Limits;
-use crate::server::{Kind, Programs};
+use crate::server::{Programs, ServerKind};
 use crate::table::{self, Table};
 use crate::workload::{self, Span, Target, Workload};
 use crate::{caches, client, curator, ensemble, members, mutex, null, procfs, recipes, shells};
@@ -23,13 +23,13 @@ use crate::{caches, client, curator, ensemble, members, mutex, null, procfs, rec
 #[command(name = "zk-bench", version)]
 struct Cli {
     #[command(subcommand)]
-    command: Request,
+    command: Command,
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
 }
 
 #[derive(Args)]
-struct Common {
+struct CommonArgs {
     /// Write the figures to this file as JSON too.
     #[arg(long, global = true, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -46,7 +46,7 @@ struct Common {
 }
 
 #[derive(Subcommand)]
-enum Request {
+enum Command {
     /// List the workloads.
     List,
     /// Load one running server. It works below nodes of its own and deletes them afterwards.
@@ -249,9 +249,9 @@ struct SpanArgs {
 }
 
 impl SpanArgs {
-    fn span(&self) -> Outcome<Span> {
+    fn span(&self) -> BenchResult<Span> {
         Ok(Span {
-            warm: duration(self.warm)?,
+            warm_up: duration(self.warm)?,
             measure: duration(self.seconds)?,
         })
     }
@@ -268,40 +268,40 @@ struct PeerArgs {
 }
 
 impl PeerArgs {
-    fn kinds(&self) -> Vec<Kind> {
+    fn kinds(&self) -> Vec<ServerKind> {
         let mut kinds = Vec::new();
         if !self.without_ours {
-            kinds.push(Kind::Ours);
+            kinds.push(ServerKind::Ours);
         }
         if !self.without_apache {
-            kinds.push(Kind::Apache);
+            kinds.push(ServerKind::Apache);
         }
         kinds
     }
 }
 
 /// Does what the command line says.
-pub(crate) fn run() -> Outcome<()> {
+pub(crate) fn run() -> BenchResult<()> {
     let cli = Cli::parse();
     let common = &cli.common;
-    let _awake = common.awake.then(Awake::keep).transpose()?;
+    let _awake = common.awake.then(IdleLoops::start).transpose()?;
     match &cli.command {
-        Request::Spin => {
+        Command::Spin => {
             awake::spin();
             Ok(())
         }
-        Request::Recipes => recipes::answer(),
-        Request::Serve { members, dir } => ensemble::serve(*members, dir.clone()),
-        Request::Null { listen } => null::serve(*listen, |addr| println!("{addr}")),
-        Request::List => {
+        Command::Recipes => recipes::run_from_stdin(),
+        Command::Serve { members, dir } => ensemble::serve(*members, dir.clone()),
+        Command::Null { listen } => null::serve(*listen, |addr| println!("{addr}")),
+        Command::List => {
             let mut rows = Table::new(&["workload", "what"]);
-            for (name, _, what) in workload::ALL {
-                rows.row(vec![name.to_owned(), what.to_owned()]);
+            for (name, _, description) in workload::ALL {
+                rows.add_row(vec![name.to_owned(), description.to_owned()]);
             }
             print!("{}", rows.text());
             Ok(())
         }
-        Request::Run {
+        Command::Run {
             connect,
             workload,
             pid,
@@ -309,18 +309,19 @@ pub(crate) fn run() -> Outcome<()> {
         } => {
             let addr = connect
                 .to_socket_addrs()
-                .tried(|| format!("resolve {connect}"))?
+                .with_context(|| format!("resolve {connect}"))?
                 .next();
-            let addr = addr.ok_or_else(|| Failure::Missing(format!("{connect} has no address")))?;
+            let addr =
+                addr.ok_or_else(|| BenchError::Setup(format!("{connect} has no address")))?;
             let target = Target {
                 addr,
                 pid: *pid,
-                exact: true,
+                has_data_tree: true,
             };
-            let (text, value) = load(target, &chosen(workload)?, span.span()?)?;
+            let (text, value) = run_workloads(target, &select_workloads(workload)?, span.span()?)?;
             common.report(&text, &value)
         }
-        Request::Compare {
+        Command::Compare {
             rounds,
             members: Some(members),
             nodes,
@@ -337,12 +338,12 @@ pub(crate) fn run() -> Outcome<()> {
                 span: span.span()?,
                 nodes: *nodes,
             };
-            let bar = bar();
-            let figures = members::run(&plan, &programs, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let results = members::run(&plan, &programs, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
-            common.report(&figures.text(&plan), &figures.json(&plan))
+            common.report(&results.text(&plan), &results.json(&plan))
         }
-        Request::Compare {
+        Command::Compare {
             rounds,
             members: None,
             workload,
@@ -352,34 +353,34 @@ pub(crate) fn run() -> Outcome<()> {
             ..
         } => {
             let (programs, mut kinds) = common.with_baseline(baseline.as_deref(), peers)?;
-            kinds.push(Kind::Null);
+            kinds.push(ServerKind::Null);
             let plan = Plan {
                 rounds: *rounds,
-                workloads: chosen(workload)?,
+                workloads: select_workloads(workload)?,
                 kinds,
                 span: span.span()?,
             };
-            let bar = bar();
-            let figures = compare::run(&plan, &programs, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let results = compare::run(&plan, &programs, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
-            common.report(&figures.text(&plan), &figures.json(&plan))
+            common.report(&results.text(&plan), &results.json(&plan))
         }
-        Request::Limits => {
-            let dir = common.scratch()?;
-            let mut all = Vec::new();
+        Command::Limits => {
+            let dir = common.scratch_dir()?;
+            let mut samples = Vec::new();
             for _ in 0..3 {
-                all.push(Limits::measure(
+                samples.push(Limits::measure(
                     &dir.join("limits"),
                     Duration::from_secs(1),
                 )?);
             }
-            let values: Vec<Value> = all.iter().map(Limits::json).collect();
+            let values: Vec<Value> = samples.iter().map(Limits::json).collect();
             common.report(
-                &compare::limits_table(&all).text(),
+                &compare::limits_table(&samples).text(),
                 &json!({ "machine": procfs::machine(), "limits": values }),
             )
         }
-        Request::Client {
+        Command::Client {
             rounds,
             seconds,
             peers,
@@ -392,15 +393,15 @@ pub(crate) fn run() -> Outcome<()> {
             };
             let plan = client::Plan {
                 rounds: *rounds,
-                measured: duration(*seconds)?,
+                duration: duration(*seconds)?,
                 peers,
             };
-            let bar = bar();
-            let rows = client::run(&plan, &common.programs()?, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let rows = client::run(&plan, &common.programs()?, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
             common.report(&client::text(&rows), &client::json(&rows))
         }
-        Request::Mutex {
+        Command::Mutex {
             rounds,
             contenders,
             peers,
@@ -412,30 +413,30 @@ pub(crate) fn run() -> Outcome<()> {
                 kinds: peers.kinds(),
                 span: span.span()?,
             };
-            let bar = bar();
-            let rows = mutex::run(&plan, &common.programs()?, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let rows = mutex::run(&plan, &common.programs()?, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
             common.report(&mutex::text(&rows), &mutex::json(&rows))
         }
-        Request::Locks {
+        Command::Locks {
             rounds,
             peers,
             span,
-        } => common.beside_curator(curator::LOCKS, *rounds, peers, span),
-        Request::Leader {
+        } => common.compare_with_curator(curator::LOCKS, *rounds, peers, span),
+        Command::Leader {
             rounds,
             peers,
             span,
-        } => common.beside_curator(curator::ELECTIONS, *rounds, peers, span),
-        Request::Queue { rounds, peers } => {
+        } => common.compare_with_curator(curator::ELECTIONS, *rounds, peers, span),
+        Command::Queue { rounds, peers } => {
             // A run ends with its items.
             let span = SpanArgs {
                 seconds: 0.0,
                 warm: 0.0,
             };
-            common.beside_curator(curator::QUEUES, *rounds, peers, &span)
+            common.compare_with_curator(curator::QUEUES, *rounds, peers, &span)
         }
-        Request::Cache {
+        Command::Cache {
             rounds,
             nodes,
             peers,
@@ -445,12 +446,12 @@ pub(crate) fn run() -> Outcome<()> {
                 rounds: *rounds,
                 kinds: peers.kinds(),
             };
-            let bar = bar();
-            let rows = caches::run(&plan, &common.programs()?, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let rows = caches::run(&plan, &common.programs()?, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
             common.report(&caches::text(&plan, &rows), &caches::json(&plan, &rows))
         }
-        Request::Shell {
+        Command::Shell {
             rounds,
             lines,
             peers,
@@ -460,12 +461,12 @@ pub(crate) fn run() -> Outcome<()> {
                 lines: *lines,
                 kinds: peers.kinds(),
             };
-            let bar = bar();
-            let rows = shells::run(&plan, &common.programs()?, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let rows = shells::run(&plan, &common.programs()?, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
             common.report(&shells::text(&plan, &rows), &shells::json(&rows))
         }
-        Request::Ensemble {
+        Command::Ensemble {
             starts,
             kills,
             rounds,
@@ -478,33 +479,33 @@ pub(crate) fn run() -> Outcome<()> {
                 workload: workload::PIPELINED_CREATES,
                 span: span.span()?,
             };
-            let bar = bar();
-            let figures = ensemble::run(&plan, &common.scratch()?, &bar)?;
+            let bar = progress_bar();
+            let results = ensemble::run(&plan, &common.scratch_dir()?, &bar)?;
             bar.finish_and_clear();
-            common.report(&figures.text(&plan), &figures.json(&plan))
+            common.report(&results.text(&plan), &results.json(&plan))
         }
-        Request::Start { rounds, peers } => common.lifetime(*rounds, peers, lifetime::start),
-        Request::Memory {
+        Command::Start { rounds, peers } => common.run_lifecycle(*rounds, peers, lifecycle::start),
+        Command::Memory {
             rounds,
             nodes,
             sessions,
             peers,
-        } => common.lifetime(*rounds, peers, |stage| {
-            lifetime::memory(stage, *nodes, *sessions)
+        } => common.run_lifecycle(*rounds, peers, |harness| {
+            lifecycle::memory(harness, *nodes, *sessions)
         }),
-        Request::Recovery {
+        Command::Recovery {
             rounds,
             nodes,
             kills,
             peers,
-        } => common.lifetime(*rounds, peers, |stage| {
-            lifetime::recovery(stage, *nodes, *kills)
+        } => common.run_lifecycle(*rounds, peers, |harness| {
+            lifecycle::recovery(harness, *nodes, *kills)
         }),
     }
 }
 
-impl Common {
-    fn programs(&self) -> Outcome<Programs> {
+impl CommonArgs {
+    fn programs(&self) -> BenchResult<Programs> {
         Programs::find(self.server.clone())
     }
 
@@ -513,10 +514,10 @@ impl Common {
         &self,
         baseline: Option<&Path>,
         peers: &PeerArgs,
-    ) -> Outcome<(Programs, Vec<Kind>)> {
+    ) -> BenchResult<(Programs, Vec<ServerKind>)> {
         let (mut programs, mut kinds) = (self.programs()?, peers.kinds());
         if let Some(path) = baseline {
-            kinds.insert(0, Kind::Baseline);
+            kinds.insert(0, ServerKind::Baseline);
             programs = programs.with_baseline(path)?;
         }
         Ok((programs, kinds))
@@ -524,56 +525,61 @@ impl Common {
 
     /// Beside the program lies the build's own directory, which is on a disk even where the system's one for temporary
     /// files is memory.
-    fn scratch(&self) -> Outcome<PathBuf> {
+    fn scratch_dir(&self) -> BenchResult<PathBuf> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
             None => std::env::current_exe()
-                .tried(|| "find this program".into())?
+                .with_context(|| "find this program".into())?
                 .with_file_name("zk-bench-scratch"),
         };
-        std::fs::create_dir_all(&dir).tried(|| format!("create {}", dir.display()))?;
-        std::path::absolute(&dir).tried(|| format!("resolve {}", dir.display()))
+        std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+        std::path::absolute(&dir).with_context(|| format!("resolve {}", dir.display()))
     }
 
-    fn beside_curator(
+    fn compare_with_curator(
         &self,
-        works: &'static [curator::Work],
+        scenarios: &'static [curator::Scenario],
         rounds: usize,
         peers: &PeerArgs,
         span: &SpanArgs,
-    ) -> Outcome<()> {
+    ) -> BenchResult<()> {
         let plan = curator::Plan {
-            works,
+            scenarios,
             rounds,
             kinds: peers.kinds(),
             span: span.span()?,
         };
-        let bar = bar();
-        let rows = curator::run(&plan, &self.programs()?, &self.scratch()?, &bar)?;
+        let bar = progress_bar();
+        let rows = curator::run(&plan, &self.programs()?, &self.scratch_dir()?, &bar)?;
         bar.finish_and_clear();
         self.report(&curator::text(&rows), &curator::json(&rows))
     }
 
-    fn lifetime(
+    fn run_lifecycle(
         &self,
         rounds: usize,
         peers: &PeerArgs,
-        run: impl FnOnce(&Stage<'_>) -> Outcome<lifetime::Figures>,
-    ) -> Outcome<()> {
-        let (programs, dir, kinds, bar) = (self.programs()?, self.scratch()?, peers.kinds(), bar());
-        let stage = Stage {
+        run: impl FnOnce(&Harness<'_>) -> BenchResult<lifecycle::Results>,
+    ) -> BenchResult<()> {
+        let (programs, dir, kinds, bar) = (
+            self.programs()?,
+            self.scratch_dir()?,
+            peers.kinds(),
+            progress_bar(),
+        );
+        let harness = Harness {
             programs: &programs,
             dir: &dir,
             kinds: &kinds,
             rounds,
             bar: &bar,
         };
-        let figures = run(&stage)?;
+        let results = run(&harness)?;
         bar.finish_and_clear();
-        self.report(&figures.text(), &figures.json())
+        self.report(&results.text(), &results.json())
     }
 
-    fn report(&self, text: &str, value: &Value) -> Outcome<()> {
+    fn report(&self, text: &str, value: &Value) -> BenchResult<()> {
         if self.awake {
             println!("cores kept awake");
         }
@@ -583,16 +589,17 @@ impl Common {
         };
         let mut value = value.clone();
         value["command"] = std::env::args().collect::<Vec<_>>().join(" ").into();
-        std::fs::write(path, format!("{value:#}\n")).tried(|| format!("write {}", path.display()))
+        std::fs::write(path, format!("{value:#}\n"))
+            .with_context(|| format!("write {}", path.display()))
     }
 }
 
-fn duration(seconds: f64) -> Outcome<Duration> {
+fn duration(seconds: f64) -> BenchResult<Duration> {
     Duration::try_from_secs_f64(seconds)
-        .map_err(|error| Failure::Missing(format!("{seconds} seconds: {error}")))
+        .map_err(|error| BenchError::Setup(format!("{seconds} seconds: {error}")))
 }
 
-fn chosen(names: &[String]) -> Outcome<Vec<Workload>> {
+fn select_workloads(names: &[String]) -> BenchResult<Vec<Workload>> {
     if names.is_empty() {
         return Ok(workload::ALL
             .iter()
@@ -600,14 +607,18 @@ fn chosen(names: &[String]) -> Outcome<Vec<Workload>> {
             .collect());
     }
     let find = |name: &String| {
-        workload::named(name)
-            .ok_or_else(|| Failure::Missing(format!("no workload {name}: see `zk-bench list`")))
+        workload::by_name(name)
+            .ok_or_else(|| BenchError::Setup(format!("no workload {name}: see `zk-bench list`")))
     };
     names.iter().map(find).collect()
 }
 
-fn load(target: Target, workloads: &[Workload], span: Span) -> Outcome<(String, Value)> {
-    let bar = bar();
+fn run_workloads(
+    target: Target,
+    workloads: &[Workload],
+    span: Span,
+) -> BenchResult<(String, Value)> {
+    let bar = progress_bar();
     bar.set_length(workloads.len() as u64);
     let mut rows = Table::new(&[
         "workload",
@@ -622,11 +633,11 @@ fn load(target: Target, workloads: &[Workload], span: Span) -> Outcome<(String, 
     for workload in workloads {
         bar.set_message(workload.name());
         let run = workload.run(target, span)?;
-        run.remove()?;
+        run.clean_up()?;
         let sample = &run.sample;
         let latency =
             |pick: fn(crate::sample::Latency) -> f64| table::optional(sample.latency.map(pick));
-        rows.row(vec![
+        rows.add_row(vec![
             workload.name().to_owned(),
             table::number(sample.rate),
             latency(|latency| latency.p50),
@@ -647,7 +658,7 @@ fn load(target: Target, workloads: &[Workload], span: Span) -> Outcome<(String, 
 }
 
 /// Shown on a terminal only.
-fn bar() -> ProgressBar {
+fn progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {msg}")
         .expect("the template is valid");
     ProgressBar::new(0).with_style(style)

@@ -11,11 +11,11 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::failure::{Failure, Outcome, Tried};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::goals::Verdict;
 use crate::procfs;
 use crate::sample::Spread;
-use crate::server::{Forcing, Kind, Programs, Server};
+use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 use crate::workload::{Span, Workload};
 
@@ -28,7 +28,7 @@ const WINDOWS: [usize; 3] = [1, 64, 512];
 /// What to measure.
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
-    pub(crate) measured: Duration,
+    pub(crate) duration: Duration,
     /// The peers' program; `None` leaves them out.
     pub(crate) peers: Option<PathBuf>,
 }
@@ -47,27 +47,27 @@ impl Row {
 }
 
 /// Our client's program, which is built with this one.
-fn find_ours() -> Outcome<PathBuf> {
-    let beside = std::env::current_exe()
-        .tried(|| "find this program".into())?
+fn find_probe() -> BenchResult<PathBuf> {
+    let sibling = std::env::current_exe()
+        .with_context(|| "find this program".into())?
         .with_file_name("zk-client-probe");
-    if beside.is_file() {
-        return Ok(beside);
+    if sibling.is_file() {
+        return Ok(sibling);
     }
-    Err(Failure::Missing(format!(
+    Err(BenchError::Setup(format!(
         "{} is missing: build it with `cargo build -p zk-bench` in the same profile",
-        beside.display()
+        sibling.display()
     )))
 }
 
 /// Where `cargo build --release --manifest-path zk-bench/peers/Cargo.toml` leaves the peers' program, seen from here.
-pub(crate) fn find_peers() -> Outcome<PathBuf> {
-    let beside = std::env::current_exe()
-        .tried(|| "find this program".into())?
+pub(crate) fn find_peers() -> BenchResult<PathBuf> {
+    let sibling = std::env::current_exe()
+        .with_context(|| "find this program".into())?
         .with_file_name("zk-bench-peers");
     let built = Path::new("zk-bench/peers/target/release/zk-bench-peers");
-    [beside.as_path(), built].into_iter().find(|path| path.is_file()).map(Path::to_path_buf).ok_or_else(|| {
-        Failure::Missing(
+    [sibling.as_path(), built].into_iter().find(|path| path.is_file()).map(Path::to_path_buf).ok_or_else(|| {
+        BenchError::Setup(
             "the peers' program is missing: run `cargo build --release --manifest-path zk-bench/peers/Cargo.toml`, name it with \
              --peers, or leave the peers out with --without-peers"
                 .into(),
@@ -81,13 +81,13 @@ pub(crate) fn run(
     programs: &Programs,
     dir: &Path,
     bar: &ProgressBar,
-) -> Outcome<Vec<Row>> {
-    let ours = find_ours()?;
+) -> BenchResult<Vec<Row>> {
+    let probe = find_probe()?;
     let scratch = tempfile::Builder::new()
         .prefix("null-")
         .tempdir_in(dir)
-        .tried(|| format!("create a directory in {}", dir.display()))?;
-    let (server, _) = Server::start(Kind::Null, programs, scratch.path(), Forcing::Off)?;
+        .with_context(|| format!("create a directory in {}", dir.display()))?;
+    let (server, _) = Server::start(ServerKind::Null, programs, scratch.path(), Fsync::Off)?;
     let addr = server.target().addr.to_string();
     let mut clients = vec![RAW, OURS];
     if plan.peers.is_some() {
@@ -110,18 +110,18 @@ pub(crate) fn run(
                 row.client,
                 row.window
             ));
-            let figures = match row.client {
-                RAW => raw(&server, row.window, plan.measured)?,
-                OURS => child(&ours, None, &addr, row.window, plan.measured)?,
+            let result = match row.client {
+                RAW => run_raw_protocol(&server, row.window, plan.duration)?,
+                OURS => run_client_process(&probe, None, &addr, row.window, plan.duration)?,
                 peer => {
                     let program = plan
                         .peers
                         .as_deref()
                         .expect("peers are in the list only with their program");
-                    child(program, Some(peer), &addr, row.window, plan.measured)?
+                    run_client_process(program, Some(peer), &addr, row.window, plan.duration)?
                 }
             };
-            row.rounds.push(figures);
+            row.rounds.push(result);
             bar.inc(1);
         }
     }
@@ -129,27 +129,27 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-fn child(
+fn run_client_process(
     program: &Path,
     client: Option<&str>,
     addr: &str,
     window: usize,
-    measured: Duration,
-) -> Outcome<Value> {
+    duration: Duration,
+) -> BenchResult<Value> {
     let mut command = Command::new(program);
     command.args(client).args([
         addr,
         &window.to_string(),
-        &measured.as_secs_f64().to_string(),
+        &duration.as_secs_f64().to_string(),
     ]);
     let output = command
         .output()
-        .tried(|| format!("run {}", program.display()))?;
+        .with_context(|| format!("run {}", program.display()))?;
     let parsed = serde_json::from_slice(&output.stdout)
         .ok()
         .filter(|_| output.status.success());
     parsed.ok_or_else(|| {
-        Failure::Deviation(format!(
+        BenchError::Validation(format!(
             "{command:?} ended with {}: {}",
             output.status,
             String::from_utf8_lossy(&output.stderr)
@@ -157,13 +157,13 @@ fn child(
     })
 }
 
-fn raw(server: &Server, window: usize, measured: Duration) -> Outcome<Value> {
+fn run_raw_protocol(server: &Server, window: usize, duration: Duration) -> BenchResult<Value> {
     let span = Span {
-        warm: Duration::from_millis(300),
-        measure: measured,
+        warm_up: Duration::from_millis(300),
+        measure: duration,
     };
     let sample = Workload::Data {
-        sets_of_ten: 0,
+        sets_per_ten: 0,
         conns: 1,
         window,
     }
@@ -179,7 +179,7 @@ fn raw(server: &Server, window: usize, measured: Duration) -> Outcome<Value> {
 /// The table and the goals.
 pub(crate) fn text(rows: &[Row]) -> String {
     let mut out = format!("{}, load {}\n\n", procfs::machine(), procfs::load_average());
-    let mut lines = Table::new(&[
+    let mut output = Table::new(&[
         "client",
         "in flight",
         "gets/s",
@@ -191,7 +191,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
         let resident = row
             .spread("resident")
             .map(|bytes| bytes.median / f64::from(1 << 20));
-        lines.row(vec![
+        output.add_row(vec![
             row.client.to_owned(),
             row.window.to_string(),
             table::spread(row.spread("rate")),
@@ -200,38 +200,40 @@ pub(crate) fn text(rows: &[Row]) -> String {
             table::optional(resident),
         ]);
     }
-    out.push_str(&lines.text());
+    out.push_str(&output.text());
     out.push('\n');
-    out.push_str(&goals(rows).text());
+    out.push_str(&goals_table(rows).text());
     out
 }
 
-fn goals(rows: &[Row]) -> Table {
+fn goals_table(rows: &[Row]) -> Table {
     let median = |client: &str, window: usize, field: &str| {
         let row = rows
             .iter()
             .find(|row| row.client == client && row.window == window)?;
         row.spread(field).map(|spread| spread.median)
     };
-    let mut lines = Table::new(&["goal", "value", "must", "aim", "verdict"]);
-    let mut judge = |what: String, value: Option<f64>, rises: bool, must: f64, aim: Option<f64>| {
-        let Some(value) = value else { return };
-        let verdict = Verdict::of(value, rises, Some(must), aim).text(aim.is_some());
-        lines.row(vec![
-            what,
-            table::number(value),
-            table::number(must),
-            table::optional(aim),
-            verdict.to_owned(),
-        ]);
-    };
+    let mut output = Table::new(&["goal", "value", "must", "aim", "verdict"]);
+    let mut add_goal =
+        |label: String, value: Option<f64>, higher_is_better: bool, must: f64, aim: Option<f64>| {
+            let Some(value) = value else { return };
+            let verdict =
+                Verdict::evaluate(value, higher_is_better, Some(must), aim).text(aim.is_some());
+            output.add_row(vec![
+                label,
+                table::number(value),
+                table::number(must),
+                table::optional(aim),
+                verdict.to_owned(),
+            ]);
+        };
     for (window, aim) in [(64, 800_000.0), (512, 1_500_000.0)] {
         let ours = median(OURS, window, "rate");
         let best = PEERS
             .iter()
             .filter_map(|peer| median(peer, window, "rate"))
             .max_by(f64::total_cmp);
-        judge(
+        add_goal(
             format!("{window} in flight: rate / best peer's"),
             ours.zip(best).map(|(ours, best)| ours / best),
             true,
@@ -239,14 +241,14 @@ fn goals(rows: &[Row]) -> Table {
             None,
         );
         // The aim is an absolute rate: it stands for a quiet machine of the reference's kind.
-        judge(
+        add_goal(
             format!("{window} in flight: rate"),
             ours,
             true,
             0.0,
             Some(aim),
         );
-        judge(
+        add_goal(
             format!("{window} in flight: CPU us/op"),
             median(OURS, window, "cpu_us"),
             false,
@@ -257,7 +259,7 @@ fn goals(rows: &[Row]) -> Table {
     let ratio = median(OURS, 1, "p50_us")
         .zip(median(RAW, 1, "p50_us"))
         .map(|(ours, raw)| ours / raw);
-    judge(
+    add_goal(
         "closed loop: p50 / raw protocol's".into(),
         ratio,
         false,
@@ -265,14 +267,14 @@ fn goals(rows: &[Row]) -> Table {
         Some(17.0 / 15.0),
     );
     let resident = median(OURS, 512, "resident").map(|bytes| bytes / f64::from(1 << 20));
-    judge(
+    add_goal(
         "512 in flight: resident MiB".into(),
         resident,
         false,
         5.0,
         None,
     );
-    lines
+    output
 }
 
 /// Everything, each round by itself.

@@ -14,12 +14,12 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::failure::{Outcome, Tried};
-use crate::goals::{GOALS, Goal, Measure, Verdict};
+use crate::error::{BenchResult, Context};
+use crate::goals::{GOALS, Goal, Metric, Verdict};
 use crate::limits::Limits;
 use crate::procfs;
 use crate::sample::{Sample, Spread};
-use crate::server::{Forcing, Kind, Programs, Server};
+use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::{Span, Workload};
@@ -28,29 +28,29 @@ use crate::workload::{Span, Workload};
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
-    pub(crate) kinds: Vec<Kind>,
+    pub(crate) kinds: Vec<ServerKind>,
     pub(crate) span: Span,
 }
 
 /// Figures by workload, forcing and server, one per round.
 #[derive(Default)]
-pub(crate) struct Figures {
-    samples: BTreeMap<(usize, Forcing, Kind), Vec<Sample>>,
-    starts: BTreeMap<Kind, Vec<f64>>,
+pub(crate) struct Results {
+    samples: BTreeMap<(usize, Fsync, ServerKind), Vec<Sample>>,
+    startup_ms: BTreeMap<ServerKind, Vec<f64>>,
     limits: Vec<Limits>,
 }
 
 /// The servers and forcing modes in which a workload runs.
-fn runs(kind: Kind, forcing: Forcing, workload: Workload) -> bool {
-    match (kind, forcing) {
-        (Kind::Null, Forcing::On) => false,
-        (Kind::Null, Forcing::Off) => workload.suits_null(),
-        (_, Forcing::On) => true,
+fn should_run(kind: ServerKind, fsync: Fsync, workload: Workload) -> bool {
+    match (kind, fsync) {
+        (ServerKind::Null, Fsync::On) => false,
+        (ServerKind::Null, Fsync::Off) => workload.supports_null_server(),
+        (_, Fsync::On) => true,
         // Without forcing the disk is out of the game: only the workloads with a goal of their own.
-        (_, Forcing::Off) => {
+        (_, Fsync::Off) => {
             GOALS
                 .iter()
-                .any(|goal| goal.forcing == Forcing::Off && goal.workload == workload.name())
+                .any(|goal| goal.fsync == Fsync::Off && goal.workload == workload.name())
                 || matches!(workload, Workload::Create { window, .. } if workload.writes() && window > 1)
         }
     }
@@ -62,112 +62,126 @@ pub(crate) fn run(
     programs: &Programs,
     dir: &Path,
     bar: &ProgressBar,
-) -> Outcome<Figures> {
+) -> BenchResult<Results> {
     programs.require(&plan.kinds)?;
     bar.set_length(2 * plan.workloads.len() as u64);
-    let mut figures = Figures::default();
+    let mut results = Results::default();
     bar.set_message("limits");
     for _ in 0..plan.rounds {
         let limits = Limits::measure(&dir.join("limits"), Duration::from_millis(500))?;
-        figures.limits.push(limits);
+        results.limits.push(limits);
     }
-    for forcing in [Forcing::On, Forcing::Off] {
+    for fsync in [Fsync::On, Fsync::Off] {
         let scratch = tempfile::Builder::new().prefix("servers-").tempdir_in(dir);
-        let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
+        let scratch =
+            scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
         let mut servers = Vec::new();
-        for (at, kind) in plan.kinds.iter().enumerate() {
-            let data = scratch.path().join(at.to_string());
-            let (server, start) = Server::start(*kind, programs, &data, forcing)?;
-            let starts = figures.starts.entry(*kind).or_default();
+        for (index, kind) in plan.kinds.iter().enumerate() {
+            let data_dir = scratch.path().join(index.to_string());
+            let (server, start) = Server::start(*kind, programs, &data_dir, fsync)?;
+            let starts = results.startup_ms.entry(*kind).or_default();
             starts.push(start.as_secs_f64() * 1e3);
             servers.push(server);
         }
-        for (at, workload) in plan.workloads.iter().enumerate() {
-            bar.set_message(format!("{}, {forcing}", workload.name()));
-            let takes_part = |server: &&Server| runs(server.kind, forcing, *workload);
-            let mut turns: Vec<_> = servers.iter().filter(takes_part).collect();
-            let measure = |server: &Server, span| -> Outcome<Sample> {
+        for (index, workload) in plan.workloads.iter().enumerate() {
+            bar.set_message(format!("{}, {fsync}", workload.name()));
+            let is_included = |server: &&Server| should_run(server.kind, fsync, *workload);
+            let mut order: Vec<_> = servers.iter().filter(is_included).collect();
+            let measure = |server: &Server, span| -> BenchResult<Sample> {
                 let run = workload.run(server.target(), span)?;
                 // Otherwise the faster server would go on with the larger tree.
-                run.remove()?;
+                run.clean_up()?;
                 Ok(run.sample)
             };
-            for server in turns.iter().filter(|server| server.kind != Kind::Null) {
-                let what = format!("{}, {forcing}, {}", server.kind, workload.name());
+            for server in order
+                .iter()
+                .filter(|server| server.kind != ServerKind::Null)
+            {
+                let label = format!("{}, {fsync}, {}", server.kind, workload.name());
                 let step = || Ok(measure(server, warm_up::STEP)?.rate);
-                warm_up::until_stable(what, warm_up::minimum(server.kind), step)?;
+                warm_up::until_stable(label, warm_up::min_duration(server.kind), step)?;
             }
             for _ in 0..plan.rounds {
-                for server in &turns {
-                    let samples = figures.samples.entry((at, forcing, server.kind));
+                for server in &order {
+                    let samples = results.samples.entry((index, fsync, server.kind));
                     samples.or_default().push(measure(server, plan.span)?);
                 }
-                turns.reverse();
+                order.reverse();
             }
             bar.inc(1);
         }
         servers.into_iter().for_each(Server::kill);
     }
-    Ok(figures)
+    Ok(results)
 }
 
-impl Figures {
-    fn of(&self, at: usize, forcing: Forcing, kind: Kind) -> &[Sample] {
+impl Results {
+    fn samples_for(&self, index: usize, fsync: Fsync, kind: ServerKind) -> &[Sample] {
         self.samples
-            .get(&(at, forcing, kind))
+            .get(&(index, fsync, kind))
             .map_or(&[], Vec::as_slice)
     }
 
-    fn rate(&self, at: usize, forcing: Forcing, kind: Kind) -> Option<Spread> {
-        Spread::of(self.of(at, forcing, kind).iter().map(|sample| sample.rate))
+    fn rate(&self, index: usize, fsync: Fsync, kind: ServerKind) -> Option<Spread> {
+        Spread::of(
+            self.samples_for(index, fsync, kind)
+                .iter()
+                .map(|sample| sample.rate),
+        )
     }
 
-    fn p50(&self, at: usize, forcing: Forcing, kind: Kind) -> Option<Spread> {
+    fn p50(&self, index: usize, fsync: Fsync, kind: ServerKind) -> Option<Spread> {
         Spread::of(
-            self.of(at, forcing, kind)
+            self.samples_for(index, fsync, kind)
                 .iter()
                 .filter_map(|sample| sample.latency)
                 .map(|latency| latency.p50),
         )
     }
 
-    fn cpu(&self, at: usize, forcing: Forcing, kind: Kind) -> Option<Spread> {
+    fn cpu(&self, index: usize, fsync: Fsync, kind: ServerKind) -> Option<Spread> {
         Spread::of(
-            self.of(at, forcing, kind)
+            self.samples_for(index, fsync, kind)
                 .iter()
                 .filter_map(|sample| sample.cpu_us),
         )
     }
 
     /// The value that a goal is about, from medians; `None` when something it needs was not measured.
-    fn value(&self, plan: &Plan, goal: &Goal) -> Option<f64> {
-        let at = plan
+    fn goal_value(&self, plan: &Plan, goal: &Goal) -> Option<f64> {
+        let index = plan
             .workloads
             .iter()
             .position(|workload| workload.name() == goal.workload)?;
-        let rate = |kind, forcing| self.rate(at, forcing, kind).map(|rate| rate.median);
-        let p50 = |kind, forcing| self.p50(at, forcing, kind).map(|p50| p50.median);
-        match goal.measure {
-            Measure::RateToApache => {
-                Some(rate(Kind::Ours, goal.forcing)? / rate(Kind::Apache, goal.forcing)?)
+        let rate = |kind, fsync| self.rate(index, fsync, kind).map(|rate| rate.median);
+        let p50 = |kind, fsync| self.p50(index, fsync, kind).map(|p50| p50.median);
+        match goal.metric {
+            Metric::RateToApache => {
+                Some(rate(ServerKind::Ours, goal.fsync)? / rate(ServerKind::Apache, goal.fsync)?)
             }
-            Measure::LatencyOfApache => {
-                Some(p50(Kind::Apache, goal.forcing)? / p50(Kind::Ours, goal.forcing)?)
+            Metric::ApacheLatencyToOurs => {
+                Some(p50(ServerKind::Apache, goal.fsync)? / p50(ServerKind::Ours, goal.fsync)?)
             }
-            Measure::RateToNull => {
-                Some(rate(Kind::Ours, goal.forcing)? / rate(Kind::Null, Forcing::Off)?)
+            Metric::RateToNull => {
+                Some(rate(ServerKind::Ours, goal.fsync)? / rate(ServerKind::Null, Fsync::Off)?)
             }
-            Measure::LatencyToNull => {
-                Some(p50(Kind::Ours, goal.forcing)? / p50(Kind::Null, Forcing::Off)?)
+            Metric::LatencyToNull => {
+                Some(p50(ServerKind::Ours, goal.fsync)? / p50(ServerKind::Null, Fsync::Off)?)
             }
-            Measure::AboveFloorUs => {
+            Metric::AboveFloorUs => {
                 let sync = Spread::of(self.limits.iter().map(|limits| limits.sync_zeroed_us))?;
-                Some(p50(Kind::Ours, goal.forcing)? - p50(Kind::Null, Forcing::Off)? - sync.median)
+                Some(
+                    p50(ServerKind::Ours, goal.fsync)?
+                        - p50(ServerKind::Null, Fsync::Off)?
+                        - sync.median,
+                )
             }
-            Measure::CpuUs => self.cpu(at, goal.forcing, Kind::Ours).map(|cpu| cpu.median),
-            Measure::Tail => {
+            Metric::CpuUs => self
+                .cpu(index, goal.fsync, ServerKind::Ours)
+                .map(|cpu| cpu.median),
+            Metric::TailRatio => {
                 let samples = self
-                    .of(at, goal.forcing, Kind::Ours)
+                    .samples_for(index, goal.fsync, ServerKind::Ours)
                     .iter()
                     .filter_map(|sample| sample.latency);
                 Spread::of(samples.map(|latency| latency.p999 / latency.p50))
@@ -196,19 +210,24 @@ impl Figures {
             "rate / Apache's",
             "generator cores",
         ]);
-        for (at, workload) in plan.workloads.iter().enumerate() {
-            for forcing in [Forcing::On, Forcing::Off] {
-                for kind in [Kind::Ours, Kind::Baseline, Kind::Apache, Kind::Null] {
-                    let samples = self.of(at, forcing, kind);
+        for (index, workload) in plan.workloads.iter().enumerate() {
+            for fsync in [Fsync::On, Fsync::Off] {
+                for kind in [
+                    ServerKind::Ours,
+                    ServerKind::Baseline,
+                    ServerKind::Apache,
+                    ServerKind::Null,
+                ] {
+                    let samples = self.samples_for(index, fsync, kind);
                     if samples.is_empty() {
                         continue;
                     }
-                    let rate = self.rate(at, forcing, kind);
+                    let rate = self.rate(index, fsync, kind);
                     let ratio = match kind {
-                        Kind::Apache => None,
+                        ServerKind::Apache => None,
                         _ => rate
-                            .zip(self.rate(at, forcing, Kind::Apache))
-                            .map(|(ours, theirs)| ours.median / theirs.median),
+                            .zip(self.rate(index, fsync, ServerKind::Apache))
+                            .map(|(ours, apache)| ours.median / apache.median),
                     };
                     let p99 = Spread::of(
                         samples
@@ -217,18 +236,18 @@ impl Figures {
                             .map(|latency| latency.p99),
                     );
                     let generator = Spread::of(samples.iter().map(|sample| sample.generator_cores));
-                    let mode = if kind == Kind::Null {
+                    let mode = if kind == ServerKind::Null {
                         String::new()
                     } else {
-                        format!(", {forcing}")
+                        format!(", {fsync}")
                     };
-                    rows.row(vec![
+                    rows.add_row(vec![
                         format!("{}{mode}", workload.name()),
                         kind.to_string(),
                         table::spread(rate),
-                        table::spread(self.p50(at, forcing, kind)),
+                        table::spread(self.p50(index, fsync, kind)),
                         table::optional(p99.map(|p99| p99.median)),
-                        table::spread(self.cpu(at, forcing, kind)),
+                        table::spread(self.cpu(index, fsync, kind)),
                         table::optional(ratio),
                         table::optional(generator.map(|cores| cores.median)),
                     ]);
@@ -238,8 +257,8 @@ impl Figures {
         out.push_str(&rows.text());
         out.push('\n');
         let mut starts = Table::new(&["start to first answered read, ms", ""]);
-        for (kind, millis) in &self.starts {
-            starts.row(vec![
+        for (kind, millis) in &self.startup_ms {
+            starts.add_row(vec![
                 kind.to_string(),
                 table::spread(Spread::of(millis.iter().copied())),
             ]);
@@ -247,7 +266,7 @@ impl Figures {
         out.push_str(&starts.text());
         out.push('\n');
         out.push_str(&self.goals_table(plan).text());
-        if plan.kinds.contains(&Kind::Baseline) {
+        if plan.kinds.contains(&ServerKind::Baseline) {
             out.push('\n');
             out.push_str(&self.baseline_table(plan).text());
         }
@@ -255,29 +274,29 @@ impl Figures {
     }
 
     /// What our server takes and gives, divided by what its earlier build does in the same round.
-    fn to_baseline(
+    fn baseline_ratio(
         &self,
-        at: usize,
-        forcing: Forcing,
+        index: usize,
+        fsync: Fsync,
         value: impl Fn(&Sample) -> Option<f64>,
     ) -> Option<Spread> {
-        let ours = self.of(at, forcing, Kind::Ours).iter();
-        let rounds = ours.zip(self.of(at, forcing, Kind::Baseline));
-        Spread::of(rounds.filter_map(|(ours, before)| Some(value(ours)? / value(before)?)))
+        let ours = self.samples_for(index, fsync, ServerKind::Ours).iter();
+        let rounds = ours.zip(self.samples_for(index, fsync, ServerKind::Baseline));
+        Spread::of(rounds.filter_map(|(ours, baseline)| Some(value(ours)? / value(baseline)?)))
     }
 
     fn baseline_table(&self, plan: &Plan) -> Table {
         let mut rows = Table::new(&["zk-server / baseline", "rate", "p50", "CPU per operation"]);
-        for (at, workload) in plan.workloads.iter().enumerate() {
-            for forcing in [Forcing::On, Forcing::Off] {
-                let rate = self.to_baseline(at, forcing, |sample| Some(sample.rate));
+        for (index, workload) in plan.workloads.iter().enumerate() {
+            for fsync in [Fsync::On, Fsync::Off] {
+                let rate = self.baseline_ratio(index, fsync, |sample| Some(sample.rate));
                 if rate.is_none() {
                     continue;
                 }
-                let p50 = self.to_baseline(at, forcing, |sample| Some(sample.latency?.p50));
-                let cpu = self.to_baseline(at, forcing, |sample| sample.cpu_us);
-                rows.row(vec![
-                    format!("{}, {forcing}", workload.name()),
+                let p50 = self.baseline_ratio(index, fsync, |sample| Some(sample.latency?.p50));
+                let cpu = self.baseline_ratio(index, fsync, |sample| sample.cpu_us);
+                rows.add_row(vec![
+                    format!("{}, {fsync}", workload.name()),
                     table::spread(rate),
                     table::spread(p50),
                     table::spread(cpu),
@@ -290,13 +309,14 @@ impl Figures {
     fn goals_table(&self, plan: &Plan) -> Table {
         let mut rows = Table::new(&["goal", "measure", "value", "must", "aim", "verdict"]);
         for goal in GOALS {
-            let Some(value) = self.value(plan, &goal) else {
+            let Some(value) = self.goal_value(plan, &goal) else {
                 continue;
             };
-            let verdict = Verdict::of(value, goal.measure.rises(), goal.must, goal.aim);
-            rows.row(vec![
-                format!("{}, {}", goal.workload, goal.forcing),
-                goal.measure.text().to_owned(),
+            let verdict =
+                Verdict::evaluate(value, goal.metric.higher_is_better(), goal.must, goal.aim);
+            rows.add_row(vec![
+                format!("{}, {}", goal.workload, goal.fsync),
+                goal.metric.text().to_owned(),
                 table::number(value),
                 table::optional(goal.must),
                 table::optional(goal.aim),
@@ -308,24 +328,25 @@ impl Figures {
 
     /// Everything, each round by itself.
     pub(crate) fn json(&self, plan: &Plan) -> Value {
-        let results = self.samples.iter().map(|((at, forcing, kind), samples)| {
+        let entries = self.samples.iter().map(|((index, fsync, kind), samples)| {
             json!({
-                "workload": plan.workloads[*at].name(),
-                "forcing": *forcing == Forcing::On,
+                "workload": plan.workloads[*index].name(),
+                "forcing": *fsync == Fsync::On,
                 "server": kind.to_string(),
-                "rate": self.rate(*at, *forcing, *kind).map(Spread::json),
-                "p50_us": self.p50(*at, *forcing, *kind).map(Spread::json),
-                "server_cpu_us": self.cpu(*at, *forcing, *kind).map(Spread::json),
+                "rate": self.rate(*index, *fsync, *kind).map(Spread::json),
+                "p50_us": self.p50(*index, *fsync, *kind).map(Spread::json),
+                "server_cpu_us": self.cpu(*index, *fsync, *kind).map(Spread::json),
                 "rounds": samples.iter().map(Sample::json).collect::<Vec<_>>(),
             })
         });
         let goals = GOALS.iter().filter_map(|goal| {
-            let value = self.value(plan, goal)?;
-            let verdict = Verdict::of(value, goal.measure.rises(), goal.must, goal.aim);
+            let value = self.goal_value(plan, goal)?;
+            let verdict =
+                Verdict::evaluate(value, goal.metric.higher_is_better(), goal.must, goal.aim);
             Some(json!({
                 "workload": goal.workload,
-                "forcing": goal.forcing == Forcing::On,
-                "measure": goal.measure.text(),
+                "forcing": goal.fsync == Fsync::On,
+                "measure": goal.metric.text(),
                 "value": value,
                 "must": goal.must,
                 "aim": goal.aim,
@@ -333,14 +354,14 @@ impl Figures {
             }))
         });
         let starts = self
-            .starts
+            .startup_ms
             .iter()
             .map(|(kind, millis)| json!({ "server": kind.to_string(), "ms": millis }));
         json!({
             "machine": procfs::machine(),
             "load": procfs::load_average(),
             "limits": self.limits.iter().map(Limits::json).collect::<Vec<_>>(),
-            "results": results.collect::<Vec<_>>(),
+            "results": entries.collect::<Vec<_>>(),
             "starts": starts.collect::<Vec<_>>(),
             "goals": goals.collect::<Vec<_>>(),
         })
@@ -349,23 +370,23 @@ impl Figures {
 
 /// The limits of all rounds as a table.
 pub(crate) fn limits_table(limits: &[Limits]) -> Table {
-    let of = |field: fn(&Limits) -> f64| table::spread(Spread::of(limits.iter().map(field)));
+    let cell = |field: fn(&Limits) -> f64| table::spread(Spread::of(limits.iter().map(field)));
     let mut rows = Table::new(&["limit of the moment", ""]);
-    rows.row(vec![
+    rows.add_row(vec![
         "loopback round trip of 100 B, p50 us".into(),
-        of(|limits| limits.round_trip_us),
+        cell(|limits| limits.round_trip_us),
     ]);
-    rows.row(vec![
+    rows.add_row(vec![
         "4 KiB + fdatasync, zero-filled region, p50 us".into(),
-        of(|limits| limits.sync_zeroed_us),
+        cell(|limits| limits.sync_zeroed_us),
     ]);
-    rows.row(vec![
+    rows.add_row(vec![
         "4 KiB + fdatasync, growing file, p50 us".into(),
-        of(|limits| limits.sync_growing_us),
+        cell(|limits| limits.sync_growing_us),
     ]);
-    rows.row(vec![
+    rows.add_row(vec![
         "memcpy of 64 MiB blocks, GiB/s".into(),
-        of(|limits| limits.memcpy_gib),
+        cell(|limits| limits.memcpy_gib),
     ]);
     rows
 }

@@ -1,7 +1,7 @@
 //! The load on `LeaderLatch`: every participant leads for a moment, ends its term, and takes part again.
 //!
 //! A leader ends its term only when all others queue and have had the time to settle, so that the time until the next one leads is that
-//! of the election alone. `zk-bench/java/CuratorLoad.java` does the same with Apache Curator, and [`ends`](crate::ends) without a client library.
+//! of the election alone. `zk-bench/java/CuratorLoad.java` does the same with Apache Curator, and [`ends`](crate::raw_election) without a client library.
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
@@ -13,72 +13,72 @@ use testkit::raw::kill_session;
 use zk_client::Client;
 use zk_recipes::LeaderLatch;
 
-use crate::recipes::{self, Course, Load};
+use crate::recipes::{self, GrantTracker, Load};
 use crate::wire;
 
 /// How long a leader leads once all others queue.
-pub(crate) const TERM: Duration = Duration::from_millis(20);
+pub(crate) const TERM_DURATION: Duration = Duration::from_millis(20);
 
 /// How a leader ends its term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum StepDown {
     /// It closes its latch.
-    Closes,
+    CloseLatch,
     /// Its session is ended by somebody else, as the server does when the timeout is over.
-    Dies,
+    KillSession,
 }
 
 /// Takes part until the load's time is up.
-pub(crate) async fn take_part(
+pub(crate) async fn run_participant(
     mut client: Client,
     load: Load,
-    end: End,
-    course: Arc<Course>,
+    step_down: StepDown,
+    tracker: Arc<GrantTracker>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     loop {
         let latch = LeaderLatch::start(&client, load.path.as_str())?;
         let term = latch.leadership().await?;
-        course.granted(Instant::now(), term.fencing_token().get())?;
-        while !course.is_over() && latch.participants().await?.len() < load.contenders {
+        tracker.on_grant(Instant::now(), term.fencing_token().get())?;
+        while !tracker.is_finished() && latch.participants().await?.len() < load.contenders {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        if !course.is_over() {
-            tokio::time::sleep(TERM).await;
+        if !tracker.is_finished() {
+            tokio::time::sleep(TERM_DURATION).await;
         }
-        let last = course.is_over();
-        if last || end == End::Closes {
+        let is_last_term = tracker.is_finished();
+        if is_last_term || step_down == StepDown::CloseLatch {
             drop(term);
-            course.releasing();
+            tracker.on_release();
             latch.close().await?;
         } else {
             // Ready before, so that the next term finds all participants soon.
-            let next = recipes::connect(&load.server).await?;
-            let killed = {
-                let (course, server) = (Arc::clone(&course), load.server.parse()?);
+            let next_client = recipes::connect(&load.server).await?;
+            let kill_task = {
+                let (tracker, server) = (Arc::clone(&tracker), load.server.parse()?);
                 let client = client.clone();
-                tokio::task::spawn_blocking(move || kill(server, &client, &course))
+                tokio::task::spawn_blocking(move || kill_leader_session(server, &client, &tracker))
             };
-            killed.await??;
-            client = next;
+            kill_task.await??;
+            client = next_client;
         }
-        if last {
+        if is_last_term {
             return Ok(client.close().await?);
         }
     }
 }
 
 /// Ends a client's session from another connection. The hand-over begins when the server is told.
-fn kill(
+fn kill_leader_session(
     server: SocketAddr,
     client: &Client,
-    course: &Course,
+    tracker: &GrantTracker,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (session, password) = client
         .session_credentials()
         .ok_or("a leader has no session")?;
-    let requests = wire::end_session(session.0, password.as_bytes());
+    let requests = wire::kill_session(session.0, password.as_bytes());
     let mut connection = TcpStream::connect(server)?;
-    course.releasing();
+    tracker.on_release();
     connection.write_all(&requests)?;
     connection.read_to_end(&mut Vec::new())?;
     // Its client may have been quicker, and have taken the session back.

@@ -16,13 +16,13 @@ use zk_client::Client;
 use zk_client::retry::RetryForever;
 use zk_server_lite::{ZkEnsemble, ZkServer};
 
-use crate::failure::{Failure, Outcome, Tried};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::procfs;
 use crate::sample::{Sample, Spread};
 use crate::table::{self, Table};
 use crate::workload::{Span, Target, Workload};
 
-type Lost = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const MEMBERS: usize = 3;
 
@@ -39,37 +39,37 @@ pub(crate) struct Plan {
 
 /// What was measured.
 #[derive(Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Results {
     /// In milliseconds.
-    starts: Vec<f64>,
+    startup_ms: Vec<f64>,
     /// In milliseconds.
-    pauses: Vec<f64>,
-    creates: Vec<(Setting, Vec<Sample>)>,
+    failover_ms: Vec<f64>,
+    creates: Vec<(Setup, Vec<Sample>)>,
 }
 
 /// Who creates the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Setting {
-    service: Service,
+struct Setup {
+    topology: Topology,
     /// Whether the logs are in files, and forced, or in memory.
-    forced: bool,
+    durable: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Service {
-    Alone,
+enum Topology {
+    Standalone,
     /// An ensemble whose leader has the clients.
     Leader,
     /// An ensemble with the clients at another member, which sends their writes to the leader.
     Follower,
 }
 
-impl Service {
-    const ALL: [Self; 3] = [Self::Alone, Self::Leader, Self::Follower];
+impl Topology {
+    const ALL: [Self; 3] = [Self::Standalone, Self::Leader, Self::Follower];
 
     fn text(self) -> &'static str {
         match self {
-            Self::Alone => "one server alone",
+            Self::Standalone => "one server alone",
             Self::Leader => "three members, through the leader",
             Self::Follower => "three members, through a follower",
         }
@@ -77,41 +77,45 @@ impl Service {
 }
 
 /// Measures all of it.
-pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> Outcome<Figures> {
-    let settings = Service::ALL.len() * 2;
-    bar.set_length((plan.starts + plan.kills + plan.rounds * settings) as u64);
-    let runtime = tokio::runtime::Runtime::new().tried(|| "make a runtime".into())?;
-    let mut figures = Figures::default();
-    let lifetimes = runtime.block_on(figures.lifetimes(plan, bar));
-    lifetimes.map_err(|error| Failure::Missing(format!("the ensemble failed: {error}")))?;
+pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Results> {
+    let setup_count = Topology::ALL.len() * 2;
+    bar.set_length((plan.starts + plan.kills + plan.rounds * setup_count) as u64);
+    let runtime = tokio::runtime::Runtime::new().with_context(|| "make a runtime".into())?;
+    let mut results = Results::default();
+    let result = runtime.block_on(results.measure_startup_and_failover(plan, bar));
+    result.map_err(|error| BenchError::Setup(format!("the ensemble failed: {error}")))?;
     for _ in 0..plan.rounds {
-        for forced in [false, true] {
-            for service in Service::ALL {
-                bar.set_message(service.text());
-                let setting = Setting { service, forced };
-                let sample = setting.creates(plan, dir)?;
-                let known = figures
+        for durable in [false, true] {
+            for topology in Topology::ALL {
+                bar.set_message(topology.text());
+                let setup = Setup { topology, durable };
+                let sample = setup.measure_creates(plan, dir)?;
+                let existing = results
                     .creates
                     .iter_mut()
-                    .find(|(known, _)| *known == setting);
-                match known {
+                    .find(|(candidate, _)| *candidate == setup);
+                match existing {
                     Some((_, samples)) => samples.push(sample),
-                    None => figures.creates.push((setting, vec![sample])),
+                    None => results.creates.push((setup, vec![sample])),
                 }
                 bar.inc(1);
             }
         }
     }
-    Ok(figures)
+    Ok(results)
 }
 
-impl Figures {
-    async fn lifetimes(&mut self, plan: &Plan, bar: &ProgressBar) -> Result<(), Lost> {
+impl Results {
+    async fn measure_startup_and_failover(
+        &mut self,
+        plan: &Plan,
+        bar: &ProgressBar,
+    ) -> Result<(), BoxError> {
         bar.set_message("start");
         for _ in 0..plan.starts {
-            let begun = Instant::now();
+            let start = Instant::now();
             let ensemble = ZkEnsemble::start(MEMBERS).await?;
-            self.starts.push(begun.elapsed().as_secs_f64() * 1e3);
+            self.startup_ms.push(start.elapsed().as_secs_f64() * 1e3);
             drop(ensemble);
             bar.inc(1);
         }
@@ -123,11 +127,12 @@ impl Figures {
         client.create("/pulse", "").await?;
         for _ in 0..plan.kills {
             let leader = ensemble.wait_for_leader().await;
-            let killed = Instant::now();
+            let killed_at = Instant::now();
             ensemble.kill(leader).await;
             // Sent when the old leader is gone for certain, so nobody else can have answered it.
             client.set_data("/pulse", "").idempotent().await?;
-            self.pauses.push(killed.elapsed().as_secs_f64() * 1e3);
+            self.failover_ms
+                .push(killed_at.elapsed().as_secs_f64() * 1e3);
             ensemble.restart(leader).await?;
             ensemble.wait_until_serving().await;
             bar.inc(1);
@@ -137,16 +142,16 @@ impl Figures {
 
     pub(crate) fn text(&self, plan: &Plan) -> String {
         let mut times = Table::new(&["what", "rounds", "median [min-max] ms"]);
-        for (what, values) in [
-            ("start of three members until all serve", &self.starts),
+        for (label, values) in [
+            ("start of three members until all serve", &self.startup_ms),
             (
                 "leader killed until the next acknowledged write",
-                &self.pauses,
+                &self.failover_ms,
             ),
         ] {
             let spread = Spread::of(values.iter().copied());
-            times.row(vec![
-                what.to_owned(),
+            times.add_row(vec![
+                label.to_owned(),
                 values.len().to_string(),
                 table::spread(spread),
             ]);
@@ -159,17 +164,17 @@ impl Figures {
             "p99 us",
             "CPU us/op of all members",
         ]);
-        for (Setting { service, forced }, samples) in &self.creates {
-            let of = |pick: &dyn Fn(&Sample) -> Option<f64>| {
+        for (Setup { topology, durable }, samples) in &self.creates {
+            let cell = |pick: &dyn Fn(&Sample) -> Option<f64>| {
                 table::spread(Spread::of(samples.iter().filter_map(pick)))
             };
-            creates.row(vec![
-                service.text().to_owned(),
-                if *forced { "forced" } else { "in memory" }.to_owned(),
-                of(&|sample| Some(sample.rate)),
-                of(&|sample| Some(sample.latency?.p50)),
-                of(&|sample| Some(sample.latency?.p99)),
-                of(&|sample| sample.cpu_us),
+            creates.add_row(vec![
+                topology.text().to_owned(),
+                if *durable { "forced" } else { "in memory" }.to_owned(),
+                cell(&|sample| Some(sample.rate)),
+                cell(&|sample| Some(sample.latency?.p50)),
+                cell(&|sample| Some(sample.latency?.p99)),
+                cell(&|sample| sample.cpu_us),
             ]);
         }
         format!(
@@ -182,101 +187,101 @@ impl Figures {
     }
 
     pub(crate) fn json(&self, plan: &Plan) -> Value {
-        let creates = self.creates.iter().map(|(setting, samples)| {
+        let creates = self.creates.iter().map(|(setup, samples)| {
             json!({
-                "service": setting.service.text(),
-                "forced": setting.forced,
+                "service": setup.topology.text(),
+                "forced": setup.durable,
                 "samples": samples.iter().map(Sample::json).collect::<Vec<_>>(),
             })
         });
         json!({
             "machine": procfs::machine(),
             "load": procfs::load_average(),
-            "start_ms": self.starts,
-            "kill_to_next_write_ms": self.pauses,
+            "start_ms": self.startup_ms,
+            "kill_to_next_write_ms": self.failover_ms,
             "workload": plan.workload.name(),
             "creates": creates.collect::<Vec<_>>(),
         })
     }
 }
 
-impl Setting {
-    fn creates(self, plan: &Plan, dir: &Path) -> Outcome<Sample> {
+impl Setup {
+    fn measure_creates(self, plan: &Plan, dir: &Path) -> BenchResult<Sample> {
         let scratch = tempfile::Builder::new()
             .prefix("ensemble-")
             .tempdir_in(dir)
-            .tried(|| format!("create a directory in {}", dir.display()))?;
-        let members = match self.service {
-            Service::Alone => 1,
-            Service::Leader | Service::Follower => MEMBERS,
+            .with_context(|| format!("create a directory in {}", dir.display()))?;
+        let members = match self.topology {
+            Topology::Standalone => 1,
+            Topology::Leader | Topology::Follower => MEMBERS,
         };
-        let process = Process::start(members, self.forced.then_some(scratch.path()))?;
-        let addr = match self.service {
-            Service::Alone | Service::Leader => process.leader,
-            Service::Follower => process.other,
+        let process = ServerProcess::start(members, self.durable.then_some(scratch.path()))?;
+        let addr = match self.topology {
+            Topology::Standalone | Topology::Leader => process.leader,
+            Topology::Follower => process.follower,
         };
         let target = Target {
             addr,
             pid: Some(process.child.id()),
-            exact: true,
+            has_data_tree: true,
         };
         Ok(plan.workload.run(target, plan.span)?.sample)
     }
 }
 
 /// A process that [serves](serve), killed when it is dropped.
-struct Process {
+struct ServerProcess {
     child: Child,
     leader: SocketAddr,
-    other: SocketAddr,
+    follower: SocketAddr,
 }
 
-impl Process {
-    fn start(members: usize, dir: Option<&Path>) -> Outcome<Self> {
-        let this = std::env::current_exe().tried(|| "find this program".into())?;
-        let mut command = Command::new(this);
+impl ServerProcess {
+    fn start(members: usize, dir: Option<&Path>) -> BenchResult<Self> {
+        let exe = std::env::current_exe().with_context(|| "find this program".into())?;
+        let mut command = Command::new(exe);
         command.args(["serve", &members.to_string()]).args(dir);
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .tried(|| "start the process of the servers".into())?;
+            .with_context(|| "start the process of the servers".into())?;
         let mut line = String::new();
         if let Some(stdout) = child.stdout.take() {
             let read = BufReader::new(stdout).read_line(&mut line);
-            read.tried(|| "read where the servers listen".into())?;
+            read.with_context(|| "read where the servers listen".into())?;
         }
         let mut addresses = line.split_whitespace().map(str::parse);
-        let (Some(Ok(leader)), Some(Ok(other))) = (addresses.next(), addresses.next()) else {
-            let ended = child.kill().and_then(|()| child.wait());
-            let ended = ended.tried(|| "end the process of the servers".into())?;
-            return Err(Failure::Missing(format!(
-                "the servers did not start: {ended}"
+        let (Some(Ok(leader)), Some(Ok(follower))) = (addresses.next(), addresses.next()) else {
+            let status = child.kill().and_then(|()| child.wait());
+            let status = status.with_context(|| "end the process of the servers".into())?;
+            return Err(BenchError::Setup(format!(
+                "the servers did not start: {status}"
             )));
         };
         Ok(Self {
             child,
             leader,
-            other,
+            follower,
         })
     }
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         // If it has ended by itself, its user has seen that as a lost connection.
-        let _ended = self.child.kill().and_then(|()| self.child.wait());
+        let _status = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
 /// Runs an ensemble of so many members, or a server alone, until the standard input ends. Prints the address of the leader, and that of
 /// another member.
-pub(crate) fn serve(members: usize, dir: Option<PathBuf>) -> Outcome<()> {
+pub(crate) fn serve(members: usize, dir: Option<PathBuf>) -> BenchResult<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .tried(|| "make a runtime".into())?;
-    let failed = |error| Failure::Missing(format!("the servers did not start: {error}"));
+        .with_context(|| "make a runtime".into())?;
+    let failed = |error| BenchError::Setup(format!("the servers did not start: {error}"));
     let wait = || {
         // Nothing is ever written: this returns when the other end is closed.
         let _ = std::io::stdin().read(&mut [0]);
@@ -298,9 +303,9 @@ pub(crate) fn serve(members: usize, dir: Option<PathBuf>) -> Outcome<()> {
     let ensemble = runtime.block_on(builder.start()).map_err(failed)?;
     let leader = runtime.block_on(ensemble.wait_for_leader());
     let address = |member| ensemble.member(member).map(ZkServer::connect_string);
-    let other = (leader + 1) % members;
-    if let (Some(leader), Some(other)) = (address(leader), address(other)) {
-        println!("{leader} {other}");
+    let follower = (leader + 1) % members;
+    if let (Some(leader), Some(follower)) = (address(leader), address(follower)) {
+        println!("{leader} {follower}");
     }
     wait();
     Ok(())

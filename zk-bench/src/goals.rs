@@ -1,15 +1,15 @@
 //! The goals, as data. Each names a measured value and two bounds: "must" is the least that justifies the claim to be
 //! better than Apache ZooKeeper, and "aim" is what the project wants to reach.
 
-use crate::server::Forcing;
+use crate::server::Fsync;
 
 /// What a bound is set for.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Measure {
+pub(crate) enum Metric {
     /// Our rate divided by Apache ZooKeeper's.
     RateToApache,
     /// Apache ZooKeeper's median latency divided by ours.
-    LatencyOfApache,
+    ApacheLatencyToOurs,
     /// Our rate divided by the null server's.
     RateToNull,
     /// Our median latency divided by the null server's.
@@ -19,27 +19,27 @@ pub(crate) enum Measure {
     /// CPU of our server per operation, microseconds.
     CpuUs,
     /// Our 99.9 % latency divided by the median.
-    Tail,
+    TailRatio,
 }
 
-impl Measure {
+impl Metric {
     /// Whether more is better.
-    pub(crate) fn rises(self) -> bool {
+    pub(crate) fn higher_is_better(self) -> bool {
         matches!(
             self,
-            Self::RateToApache | Self::LatencyOfApache | Self::RateToNull
+            Self::RateToApache | Self::ApacheLatencyToOurs | Self::RateToNull
         )
     }
 
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::RateToApache => "rate / Apache's",
-            Self::LatencyOfApache => "Apache's p50 / ours",
+            Self::ApacheLatencyToOurs => "Apache's p50 / ours",
             Self::RateToNull => "rate / null server's",
             Self::LatencyToNull => "p50 / null server's",
             Self::AboveFloorUs => "p50 - null - zeroed sync, us",
             Self::CpuUs => "server CPU, us/op",
-            Self::Tail => "p99.9 / p50",
+            Self::TailRatio => "p99.9 / p50",
         }
     }
 }
@@ -49,23 +49,23 @@ impl Measure {
 pub(crate) struct Goal {
     /// A workload's name.
     pub(crate) workload: &'static str,
-    pub(crate) forcing: Forcing,
-    pub(crate) measure: Measure,
+    pub(crate) fsync: Fsync,
+    pub(crate) metric: Metric,
     pub(crate) must: Option<f64>,
     pub(crate) aim: Option<f64>,
 }
 
 const fn goal(
     workload: &'static str,
-    forcing: Forcing,
-    measure: Measure,
+    fsync: Fsync,
+    metric: Metric,
     must: Option<f64>,
     aim: Option<f64>,
 ) -> Goal {
     Goal {
         workload,
-        forcing,
-        measure,
+        fsync,
+        metric,
         must,
         aim,
     }
@@ -75,123 +75,111 @@ const fn goal(
 pub(crate) const GOALS: [Goal; 20] = [
     goal(
         "get-1x1",
-        Forcing::On,
-        Measure::LatencyToNull,
+        Fsync::On,
+        Metric::LatencyToNull,
         Some(1.4),
         Some(1.1),
     ),
     goal(
         "get-4x64",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(8.0),
         Some(15.0),
     ),
-    goal(
-        "get-4x64",
-        Forcing::On,
-        Measure::CpuUs,
-        Some(3.5),
-        Some(1.2),
-    ),
+    goal("get-4x64", Fsync::On, Metric::CpuUs, Some(3.5), Some(1.2)),
     goal(
         "mixed-4x64",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(6.0),
         Some(12.0),
     ),
     goal(
         "set-4x64",
-        Forcing::Off,
-        Measure::RateToApache,
+        Fsync::Off,
+        Metric::RateToApache,
         Some(5.0),
         Some(10.0),
     ),
     goal(
         "set-4x64",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(5.0),
         Some(10.0),
     ),
-    goal("set-4x64", Forcing::On, Measure::CpuUs, None, Some(2.5)),
+    goal("set-4x64", Fsync::On, Metric::CpuUs, None, Some(2.5)),
     goal(
         "create-4x64",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(5.0),
         Some(10.0),
     ),
-    goal("create-4x64", Forcing::On, Measure::CpuUs, None, Some(3.0)),
+    goal("create-4x64", Fsync::On, Metric::CpuUs, None, Some(3.0)),
     goal(
         "multi-4x16",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(5.0),
         Some(10.0),
     ),
     goal(
         "set-1x1",
-        Forcing::Off,
-        Measure::LatencyToNull,
+        Fsync::Off,
+        Metric::LatencyToNull,
         Some(1.5),
         Some(1.15),
     ),
     goal(
         "set-1x1",
-        Forcing::On,
-        Measure::AboveFloorUs,
+        Fsync::On,
+        Metric::AboveFloorUs,
         Some(60.0),
         Some(20.0),
     ),
     goal(
         "set-4x64",
-        Forcing::Off,
-        Measure::Tail,
+        Fsync::Off,
+        Metric::TailRatio,
         Some(5.0),
         Some(3.0),
     ),
     goal(
         "fanout-1000",
-        Forcing::On,
-        Measure::LatencyOfApache,
+        Fsync::On,
+        Metric::ApacheLatencyToOurs,
         Some(2.0),
         Some(3.0),
     ),
     goal(
         "sessions-8",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(1.7),
         None,
     ),
-    goal(
-        "sessions-8",
-        Forcing::On,
-        Measure::RateToNull,
-        None,
-        Some(0.8),
-    ),
-    goal("sessions-8", Forcing::On, Measure::CpuUs, None, Some(55.0)),
+    goal("sessions-8", Fsync::On, Metric::RateToNull, None, Some(0.8)),
+    goal("sessions-8", Fsync::On, Metric::CpuUs, None, Some(55.0)),
     goal(
         "lock-8",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(1.5),
         Some(2.0),
     ),
     goal(
         "lock-8",
-        Forcing::Off,
-        Measure::RateToApache,
+        Fsync::Off,
+        Metric::RateToApache,
         Some(1.4),
         Some(1.8),
     ),
     goal(
         "ephemerals-200x10",
-        Forcing::On,
-        Measure::RateToApache,
+        Fsync::On,
+        Metric::RateToApache,
         Some(1.0),
         None,
     ),
@@ -200,36 +188,41 @@ pub(crate) const GOALS: [Goal; 20] = [
 /// How a figure stands to its goal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    Aim,
-    Must,
-    Short,
+    MeetsAim,
+    MeetsMust,
+    MissesMust,
 }
 
 impl Verdict {
     /// Judges a value by two bounds, either of which may be absent: with no "must", whatever misses the aim still passes.
-    pub(crate) fn of(value: f64, rises: bool, must: Option<f64>, aim: Option<f64>) -> Self {
-        let reaches = |bound: f64| {
-            if rises {
+    pub(crate) fn evaluate(
+        value: f64,
+        higher_is_better: bool,
+        must: Option<f64>,
+        aim: Option<f64>,
+    ) -> Self {
+        let meets = |bound: f64| {
+            if higher_is_better {
                 value >= bound
             } else {
                 value <= bound
             }
         };
-        if aim.is_some_and(reaches) {
-            Self::Aim
-        } else if must.is_none_or(reaches) {
-            Self::Must
+        if aim.is_some_and(meets) {
+            Self::MeetsAim
+        } else if must.is_none_or(meets) {
+            Self::MeetsMust
         } else {
-            Self::Short
+            Self::MissesMust
         }
     }
 
-    pub(crate) fn text(self, aim: bool) -> &'static str {
+    pub(crate) fn text(self, has_aim: bool) -> &'static str {
         match self {
-            Self::Aim => "aim",
-            Self::Must if aim => "must, not aim",
-            Self::Must => "must",
-            Self::Short => "SHORT",
+            Self::MeetsAim => "aim",
+            Self::MeetsMust if has_aim => "must, not aim",
+            Self::MeetsMust => "must",
+            Self::MissesMust => "SHORT",
         }
     }
 }
@@ -240,21 +233,30 @@ mod tests {
     use crate::workload;
 
     #[test]
-    fn every_goal_is_about_a_known_workload() {
+    fn every_goal_has_known_workload_and_bound() {
         for goal in GOALS {
-            assert!(workload::named(goal.workload).is_some(), "{goal:?}");
+            assert!(workload::by_name(goal.workload).is_some(), "{goal:?}");
             assert!(goal.must.is_some() || goal.aim.is_some(), "{goal:?}");
         }
     }
 
     #[test]
-    fn verdicts_know_which_way_is_better() {
-        assert_eq!(Verdict::of(9.0, true, Some(8.0), Some(15.0)), Verdict::Must);
-        assert_eq!(Verdict::of(1.2, false, Some(1.4), Some(1.1)), Verdict::Must);
-        assert_eq!(Verdict::of(1.0, false, Some(1.4), Some(1.1)), Verdict::Aim);
+    fn verdict_respects_metric_direction() {
         assert_eq!(
-            Verdict::of(2.0, false, Some(1.4), Some(1.1)),
-            Verdict::Short
+            Verdict::evaluate(9.0, true, Some(8.0), Some(15.0)),
+            Verdict::MeetsMust
+        );
+        assert_eq!(
+            Verdict::evaluate(1.2, false, Some(1.4), Some(1.1)),
+            Verdict::MeetsMust
+        );
+        assert_eq!(
+            Verdict::evaluate(1.0, false, Some(1.4), Some(1.1)),
+            Verdict::MeetsAim
+        );
+        assert_eq!(
+            Verdict::evaluate(2.0, false, Some(1.4), Some(1.1)),
+            Verdict::MissesMust
         );
     }
 }

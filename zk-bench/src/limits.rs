@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use crate::failure::{Outcome, Tried};
-use crate::sample::{histogram, us};
+use crate::error::{BenchResult, Context};
+use crate::sample::{latency_histogram, nanos_to_micros};
 
 /// Bytes of one forced write and of one copied block.
-const PAGE: usize = 4096;
-const BLOCK: usize = 64 << 20;
+const SYNC_WRITE_BYTES: usize = 4096;
+const MEMCPY_BLOCK_BYTES: usize = 64 << 20;
 /// Bytes of a ping.
-const PING: usize = 100;
+const PING_BYTES: usize = 100;
 /// Bytes of a log's entry for a small write.
-const ENTRY: usize = 200;
+const LOG_ENTRY_BYTES: usize = 200;
 /// Bytes that are filled with zeros before they are written and forced.
-const REGION: u64 = 16 << 20;
+const PREALLOC_BYTES: u64 = 16 << 20;
 
 /// One measurement of all limits.
 #[derive(Debug, Clone, Copy)]
@@ -41,14 +41,14 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Measures each for about `time`; files go to `dir`.
-    pub(crate) fn measure(dir: &Path, time: Duration) -> Outcome<Self> {
-        fs::create_dir_all(dir).tried(|| format!("create {}", dir.display()))?;
+    /// Measures each for about `duration`; files go to `dir`.
+    pub(crate) fn measure(dir: &Path, duration: Duration) -> BenchResult<Self> {
+        fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(Self {
-            round_trip_us: round_trip(time)?,
-            sync_zeroed_us: sync(&dir.join("zeroed"), true, time)?,
-            sync_growing_us: sync(&dir.join("growing"), false, time)?,
-            memcpy_gib: memcpy(time),
+            round_trip_us: round_trip_us(duration)?,
+            sync_zeroed_us: fsync_us(&dir.join("zeroed"), true, duration)?,
+            sync_growing_us: fsync_us(&dir.join("growing"), false, duration)?,
+            memcpy_gib: memcpy_gib_per_sec(duration),
         })
     }
 
@@ -66,136 +66,141 @@ fn record(histogram: &mut Histogram<u64>, since: Instant) {
     histogram.saturating_record(u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX));
 }
 
-fn round_trip(time: Duration) -> Outcome<f64> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).tried(|| "listen".into())?;
+fn round_trip_us(duration: Duration) -> BenchResult<f64> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).with_context(|| "listen".into())?;
     let addr = listener
         .local_addr()
-        .tried(|| "name the own address".into())?;
-    let mut near = TcpStream::connect(addr).tried(|| "connect".into())?;
-    let (mut far, _) = listener.accept().tried(|| "accept".into())?;
-    near.set_nodelay(true)
-        .and_then(|()| far.set_nodelay(true))
-        .tried(|| "set TCP_NODELAY".into())?;
+        .with_context(|| "name the own address".into())?;
+    let mut client = TcpStream::connect(addr).with_context(|| "connect".into())?;
+    let (mut server, _) = listener.accept().with_context(|| "accept".into())?;
+    client
+        .set_nodelay(true)
+        .and_then(|()| server.set_nodelay(true))
+        .with_context(|| "set TCP_NODELAY".into())?;
     let echo = std::thread::spawn(move || {
-        let mut bytes = [0; PING];
+        let mut bytes = [0; PING_BYTES];
         // Ends when the near side closes.
-        while far.read_exact(&mut bytes).is_ok() && far.write_all(&bytes).is_ok() {}
+        while server.read_exact(&mut bytes).is_ok() && server.write_all(&bytes).is_ok() {}
     });
-    let mut histogram = histogram();
-    let mut bytes = [7; PING];
+    let mut histogram = latency_histogram();
+    let mut bytes = [7; PING_BYTES];
     let start = Instant::now();
-    while start.elapsed() < time {
+    while start.elapsed() < duration {
         let sent = Instant::now();
-        near.write_all(&bytes)
-            .and_then(|()| near.read_exact(&mut bytes))
-            .tried(|| "ping over loopback".into())?;
+        client
+            .write_all(&bytes)
+            .and_then(|()| client.read_exact(&mut bytes))
+            .with_context(|| "ping over loopback".into())?;
         record(&mut histogram, sent);
     }
-    drop(near);
+    drop(client);
     echo.join().expect("the echo thread cannot panic");
-    Ok(us(histogram.value_at_quantile(0.5)))
+    Ok(nanos_to_micros(histogram.value_at_quantile(0.5)))
 }
 
 /// A file, filled with zeros or empty.
-fn create(path: &Path, zeroed: bool) -> Outcome<File> {
-    let file = File::create(path).tried(|| format!("create {}", path.display()))?;
+fn create_file(path: &Path, zeroed: bool) -> BenchResult<File> {
+    let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
     if zeroed {
-        let failed = || format!("write and force {}", path.display());
+        let action = || format!("write and force {}", path.display());
         let zeroes = vec![0; 1 << 20];
-        for at in (0..REGION).step_by(zeroes.len()) {
-            file.write_all_at(&zeroes, at).tried(failed)?;
+        for offset in (0..PREALLOC_BYTES).step_by(zeroes.len()) {
+            file.write_all_at(&zeroes, offset).with_context(action)?;
         }
-        file.sync_all().tried(failed)?;
+        file.sync_all().with_context(action)?;
     }
     Ok(file)
 }
 
 /// The least that a write to an ensemble on one disk can take: until a small append to each of so many files is forced, all at the same time.
 /// Median in microseconds.
-pub(crate) fn forces_at_once(dir: &Path, files: usize, time: Duration) -> Outcome<f64> {
-    let paths: Vec<_> = (0..files).map(|at| dir.join(format!("log-{at}"))).collect();
-    let opened = paths.iter().map(|path| create(path, true));
-    let opened: Vec<_> = opened.collect::<Outcome<_>>()?;
-    let (begin, end) = (Barrier::new(files + 1), Barrier::new(files + 1));
-    let is_over = AtomicBool::new(false);
-    let mut histogram = histogram();
-    let force = |file: &File| {
-        let mut done = Ok(());
-        let mut at = 0;
+pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) -> BenchResult<f64> {
+    let paths: Vec<_> = (0..files)
+        .map(|index| dir.join(format!("log-{index}")))
+        .collect();
+    let opened = paths.iter().map(|path| create_file(path, true));
+    let opened: Vec<_> = opened.collect::<BenchResult<_>>()?;
+    let (start_barrier, end_barrier) = (Barrier::new(files + 1), Barrier::new(files + 1));
+    let stop = AtomicBool::new(false);
+    let mut histogram = latency_histogram();
+    let sync_loop = |file: &File| {
+        let mut result = Ok(());
+        let mut offset = 0;
         loop {
-            begin.wait();
-            if is_over.load(Ordering::Relaxed) {
-                return done;
+            start_barrier.wait();
+            if stop.load(Ordering::Relaxed) {
+                return result;
             }
             // After a failure it still keeps step with the others, which wait for it.
-            if done.is_ok() {
-                let written = file.write_all_at(&[b'x'; ENTRY], at);
-                done = written.and_then(|()| file.sync_data());
+            if result.is_ok() {
+                let written = file.write_all_at(&[b'x'; LOG_ENTRY_BYTES], offset);
+                result = written.and_then(|()| file.sync_data());
             }
-            at = (at + ENTRY as u64) % (REGION - ENTRY as u64);
-            end.wait();
+            offset = (offset + LOG_ENTRY_BYTES as u64) % (PREALLOC_BYTES - LOG_ENTRY_BYTES as u64);
+            end_barrier.wait();
         }
     };
-    let done = std::thread::scope(|scope| {
-        let threads = opened.iter().map(|file| scope.spawn(|| force(file)));
+    let results = std::thread::scope(|scope| {
+        let threads = opened.iter().map(|file| scope.spawn(|| sync_loop(file)));
         let threads: Vec<_> = threads.collect();
         let start = Instant::now();
-        while start.elapsed() < time {
-            let begun = Instant::now();
-            begin.wait();
-            end.wait();
-            record(&mut histogram, begun);
+        while start.elapsed() < duration {
+            let op_start = Instant::now();
+            start_barrier.wait();
+            end_barrier.wait();
+            record(&mut histogram, op_start);
         }
-        is_over.store(true, Ordering::Relaxed);
-        begin.wait();
-        let ended = threads.into_iter().map(|thread| thread.join());
-        ended.collect::<Vec<_>>()
+        stop.store(true, Ordering::Relaxed);
+        start_barrier.wait();
+        let joined = threads.into_iter().map(|thread| thread.join());
+        joined.collect::<Vec<_>>()
     });
-    for done in done {
-        let done = done.expect("these threads cannot panic");
-        done.tried(|| format!("write and force files in {}", dir.display()))?;
+    for result in results {
+        let result = result.expect("these threads cannot panic");
+        result.with_context(|| format!("write and force files in {}", dir.display()))?;
     }
     for path in paths {
-        fs::remove_file(&path).tried(|| format!("remove {}", path.display()))?;
+        fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
     }
-    Ok(us(histogram.value_at_quantile(0.5)))
+    Ok(nanos_to_micros(histogram.value_at_quantile(0.5)))
 }
 
-fn sync(path: &Path, zeroed: bool, time: Duration) -> Outcome<f64> {
-    let file = create(path, zeroed)?;
-    let failed = || format!("write and force {}", path.display());
-    let mut histogram = histogram();
-    let mut at = 0;
+fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
+    let file = create_file(path, zeroed)?;
+    let action = || format!("write and force {}", path.display());
+    let mut histogram = latency_histogram();
+    let mut offset = 0;
     let start = Instant::now();
-    while start.elapsed() < time {
-        let begun = Instant::now();
-        file.write_all_at(&[b'x'; PAGE], at).tried(failed)?;
-        file.sync_data().tried(failed)?;
-        record(&mut histogram, begun);
-        at += PAGE as u64;
-        if zeroed && at >= REGION {
+    while start.elapsed() < duration {
+        let op_start = Instant::now();
+        file.write_all_at(&[b'x'; SYNC_WRITE_BYTES], offset)
+            .with_context(action)?;
+        file.sync_data().with_context(action)?;
+        record(&mut histogram, op_start);
+        offset += SYNC_WRITE_BYTES as u64;
+        if zeroed && offset >= PREALLOC_BYTES {
             // Written before, so its blocks are in place all the same.
-            at = 0;
+            offset = 0;
         }
     }
     drop(file);
-    fs::remove_file(path).tried(|| format!("remove {}", path.display()))?;
-    Ok(us(histogram.value_at_quantile(0.5)))
+    fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+    Ok(nanos_to_micros(histogram.value_at_quantile(0.5)))
 }
 
 #[expect(
     clippy::cast_precision_loss,
     reason = "bytes of a second are far below 2^52"
 )]
-fn memcpy(time: Duration) -> f64 {
-    let from = vec![1_u8; BLOCK];
-    let mut to = vec![0_u8; BLOCK];
+fn memcpy_gib_per_sec(duration: Duration) -> f64 {
+    let from = vec![1_u8; MEMCPY_BLOCK_BYTES];
+    let mut to = vec![0_u8; MEMCPY_BLOCK_BYTES];
     let mut copied = 0_usize;
     let start = Instant::now();
-    while start.elapsed() < time {
+    while start.elapsed() < duration {
         to.copy_from_slice(std::hint::black_box(&from));
         std::hint::black_box(&mut to);
-        copied += BLOCK;
+        copied += MEMCPY_BLOCK_BYTES;
     }
     copied as f64 / start.elapsed().as_secs_f64() / f64::from(1 << 30)
 }
@@ -205,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_limit_is_measured() {
+    fn measurements_are_positive_and_leave_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let limits = Limits::measure(dir.path(), Duration::from_millis(20)).unwrap();
         assert!(
@@ -214,8 +219,8 @@ mod tests {
                 && limits.sync_growing_us > 0.0
         );
         assert!(limits.memcpy_gib > 0.0);
-        let forces = forces_at_once(dir.path(), 3, Duration::from_millis(20));
-        assert!(forces.unwrap() > 0.0);
+        let fsync_latency = parallel_fsync_us(dir.path(), 3, Duration::from_millis(20));
+        assert!(fsync_latency.unwrap() > 0.0);
         assert_eq!(
             fs::read_dir(dir.path()).unwrap().count(),
             0,

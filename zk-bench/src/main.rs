@@ -25,18 +25,18 @@ mod compare;
 mod conn;
 mod curator;
 mod elections;
-mod ends;
 mod ensemble;
-mod failure;
+mod error;
 mod goals;
-mod joins;
-mod lifetime;
+mod lifecycle;
 mod limits;
+mod member_join;
 mod members;
 mod mutex;
 mod null;
 mod procfs;
 mod queues;
+mod raw_election;
 mod recipes;
 mod sample;
 mod server;
@@ -51,8 +51,8 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     match cli::run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("zk-bench: {failure}");
+        Err(error) => {
+            eprintln!("zk-bench: {error}");
             ExitCode::FAILURE
         }
     }

@@ -9,22 +9,22 @@ use std::path::Path;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::failure::{Outcome, Tried};
+use crate::error::{BenchResult, Context};
 use crate::goals::Verdict;
 use crate::procfs;
 use crate::recipes::{self, Load, Recipe};
 use crate::sample::{Sample, Spread};
-use crate::server::{Forcing, Kind, Programs, Server};
+use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::{Span, Workload};
 
 const RAW: &str = "raw operations";
-const SDK: &str = "InterProcessMutex";
+const RECIPE: &str = "InterProcessMutex";
 
 /// Contends through the SDK.
-fn sdk(addr: SocketAddr, contenders: usize, span: Span) -> Outcome<Sample> {
-    let figures = recipes::run(&Load {
+fn run_recipe(addr: SocketAddr, contenders: usize, span: Span) -> BenchResult<Sample> {
+    let result = recipes::run(&Load {
         server: addr.to_string(),
         path: format!("/zk-bench-mutex-{:016x}", fastrand::u64(..)),
         recipe: Recipe::Mutex,
@@ -32,28 +32,28 @@ fn sdk(addr: SocketAddr, contenders: usize, span: Span) -> Outcome<Sample> {
         span,
     })?;
     Ok(Sample {
-        rate: figures.rate,
-        latency: figures.hand_over,
+        rate: result.rate,
+        latency: result.handoff,
         cpu_us: None,
-        generator_cores: figures.cores,
+        generator_cores: result.cores,
     })
 }
 
 /// Figures by way and forcing, one per round.
 pub(crate) struct Row {
-    way: &'static str,
-    kind: Kind,
-    forcing: Forcing,
+    implementation: &'static str,
+    kind: ServerKind,
+    fsync: Fsync,
     samples: Vec<Sample>,
 }
 
 impl Row {
-    fn of(&self, field: impl Fn(&Sample) -> Option<f64>) -> Option<Spread> {
+    fn spread(&self, field: impl Fn(&Sample) -> Option<f64>) -> Option<Spread> {
         Spread::of(self.samples.iter().filter_map(field))
     }
 
     fn p50(&self) -> Option<Spread> {
-        self.of(|sample| sample.latency.map(|latency| latency.p50))
+        self.spread(|sample| sample.latency.map(|latency| latency.p50))
     }
 }
 
@@ -61,7 +61,7 @@ impl Row {
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) contenders: usize,
-    pub(crate) kinds: Vec<Kind>,
+    pub(crate) kinds: Vec<ServerKind>,
     pub(crate) span: Span,
 }
 
@@ -71,33 +71,38 @@ pub(crate) fn run(
     programs: &Programs,
     dir: &Path,
     bar: &ProgressBar,
-) -> Outcome<Vec<Row>> {
+) -> BenchResult<Vec<Row>> {
     programs.require(&plan.kinds)?;
     let mut rows = Vec::new();
-    let modes = [Forcing::On, Forcing::Off];
+    let modes = [Fsync::On, Fsync::Off];
     bar.set_length((plan.kinds.len() * modes.len() * plan.rounds) as u64);
     for kind in &plan.kinds {
-        for forcing in modes {
+        for fsync in modes {
             let scratch = tempfile::Builder::new().prefix("server-").tempdir_in(dir);
-            let scratch = scratch.tried(|| format!("create a directory in {}", dir.display()))?;
-            let (server, _) = Server::start(*kind, programs, scratch.path(), forcing)?;
+            let scratch =
+                scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
+            let (server, _) = Server::start(*kind, programs, scratch.path(), fsync)?;
             let contenders = plan.contenders;
             let lock = Workload::Lock { contenders };
             let step = || Ok(lock.run(server.target(), warm_up::STEP)?.sample.rate);
-            warm_up::until_stable(format!("{kind}, {forcing}"), warm_up::minimum(*kind), step)?;
-            let mut pair = [RAW, SDK].map(|way| Row {
-                way,
+            warm_up::until_stable(
+                format!("{kind}, {fsync}"),
+                warm_up::min_duration(*kind),
+                step,
+            )?;
+            let mut pair = [RAW, RECIPE].map(|implementation| Row {
+                implementation,
                 kind: *kind,
-                forcing,
+                fsync,
                 samples: Vec::new(),
             });
             for round in 0..plan.rounds {
-                bar.set_message(format!("{kind}, {forcing}: round {}", round + 1));
+                bar.set_message(format!("{kind}, {fsync}: round {}", round + 1));
                 let target = server.target();
                 pair[0].samples.push(lock.run(target, plan.span)?.sample);
                 pair[1]
                     .samples
-                    .push(sdk(target.addr, plan.contenders, plan.span)?);
+                    .push(run_recipe(target.addr, plan.contenders, plan.span)?);
                 bar.inc(1);
             }
             rows.extend(pair);
@@ -109,7 +114,7 @@ pub(crate) fn run(
 
 /// The table, with the SDK's hand-over as a multiple of the raw one.
 pub(crate) fn text(rows: &[Row]) -> String {
-    let mut lines = Table::new(&[
+    let mut report = Table::new(&[
         "server",
         "way",
         "grants/s",
@@ -121,24 +126,24 @@ pub(crate) fn text(rows: &[Row]) -> String {
     let mut raw = None;
     for row in rows {
         let p50 = row.p50().map(|p50| p50.median);
-        let (ratio, verdict) = if row.way == RAW {
+        let (ratio, verdict) = if row.implementation == RAW {
             raw = p50;
             (None, String::new())
         } else {
-            let ratio = p50.zip(raw).map(|(sdk, raw)| sdk / raw);
-            let verdict =
-                ratio.map(|ratio| Verdict::of(ratio, false, Some(1.2), Some(1.05)).text(true));
+            let ratio = p50.zip(raw).map(|(recipe, raw)| recipe / raw);
+            let verdict = ratio
+                .map(|ratio| Verdict::evaluate(ratio, false, Some(1.2), Some(1.05)).text(true));
             (
                 ratio,
                 format!("{} (must 1.2, aim 1.05)", verdict.unwrap_or("-")),
             )
         };
-        lines.row(vec![
-            format!("{}, {}", row.kind, row.forcing),
-            row.way.to_owned(),
-            table::spread(row.of(|sample| Some(sample.rate))),
+        report.add_row(vec![
+            format!("{}, {}", row.kind, row.fsync),
+            row.implementation.to_owned(),
+            table::spread(row.spread(|sample| Some(sample.rate))),
             table::spread(row.p50()),
-            table::spread(row.of(|sample| Some(sample.generator_cores))),
+            table::spread(row.spread(|sample| Some(sample.generator_cores))),
             table::optional(ratio),
             verdict,
         ]);
@@ -147,7 +152,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
         "{}, load {}\n\n{}",
         procfs::machine(),
         procfs::load_average(),
-        lines.text()
+        report.text()
     )
 }
 
@@ -155,9 +160,9 @@ pub(crate) fn text(rows: &[Row]) -> String {
 pub(crate) fn json(rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
         json!({
-            "way": row.way,
+            "way": row.implementation,
             "server": row.kind.to_string(),
-            "forcing": row.forcing == Forcing::On,
+            "forcing": row.fsync == Fsync::On,
             "rounds": row.samples.iter().map(Sample::json).collect::<Vec<_>>(),
         })
     });

@@ -11,156 +11,156 @@ use std::net::SocketAddr;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 
-use crate::failure::{Failure, Outcome, Tried};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::wire::{self, Cursor, op};
 use crate::workload::DATA_LEN;
 
 const LISTENER: Token = Token(usize::MAX);
 
-struct Peer {
+struct Connection {
     stream: TcpStream,
-    received: Vec<u8>,
-    end: usize,
-    out: Vec<u8>,
-    sent: usize,
+    read_buf: Vec<u8>,
+    read_len: usize,
+    write_buf: Vec<u8>,
+    written: usize,
     connected: bool,
     closing: bool,
 }
 
 /// Replies that never change, and the counters that do.
-struct Canned {
+struct CannedReplies {
     /// data and Stat of a read.
     data: Vec<u8>,
     stat: [u8; wire::STAT_LEN],
     zxid: i64,
-    session: i64,
+    last_session_id: i64,
 }
 
-/// Serves until the process ends. `ready` is told the address once it listens.
-pub(crate) fn serve(addr: SocketAddr, ready: impl FnOnce(SocketAddr)) -> Outcome<()> {
-    let mut poll = Poll::new().tried(|| "create a poll".into())?;
-    let mut listener = TcpListener::bind(addr).tried(|| format!("listen at {addr}"))?;
+/// Serves until the process ends. `on_ready` is told the address once it listens.
+pub(crate) fn serve(addr: SocketAddr, on_ready: impl FnOnce(SocketAddr)) -> BenchResult<()> {
+    let mut poll = Poll::new().with_context(|| "create a poll".into())?;
+    let mut listener = TcpListener::bind(addr).with_context(|| format!("listen at {addr}"))?;
     poll.registry()
         .register(&mut listener, LISTENER, Interest::READABLE)
-        .tried(|| "watch a socket".into())?;
-    ready(
+        .with_context(|| "watch a socket".into())?;
+    on_ready(
         listener
             .local_addr()
-            .tried(|| "name the own address".into())?,
+            .with_context(|| "name the own address".into())?,
     );
     let mut events = Events::with_capacity(1024);
-    let mut peers: BTreeMap<usize, Peer> = BTreeMap::new();
-    let mut next = 0;
-    let mut canned = Canned::new();
+    let mut conns: BTreeMap<usize, Connection> = BTreeMap::new();
+    let mut next_token = 0;
+    let mut replies = CannedReplies::new();
     loop {
         match poll.poll(&mut events, None) {
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            other => other.tried(|| "poll".into())?,
+            other => other.with_context(|| "poll".into())?,
         }
         for event in &events {
             if event.token() == LISTENER {
                 while let Ok((mut stream, _)) = listener.accept() {
                     stream
                         .set_nodelay(true)
-                        .tried(|| "set TCP_NODELAY".into())?;
+                        .with_context(|| "set TCP_NODELAY".into())?;
                     let interest = Interest::READABLE | Interest::WRITABLE;
                     poll.registry()
-                        .register(&mut stream, Token(next), interest)
-                        .tried(|| "watch a socket".into())?;
-                    peers.insert(next, Peer::new(stream));
-                    next += 1;
+                        .register(&mut stream, Token(next_token), interest)
+                        .with_context(|| "watch a socket".into())?;
+                    conns.insert(next_token, Connection::new(stream));
+                    next_token += 1;
                 }
                 continue;
             }
             let token = event.token().0;
-            let Some(peer) = peers.get_mut(&token) else {
+            let Some(conn) = conns.get_mut(&token) else {
                 continue;
             };
             // A peer that talks nonsense or goes away costs only its own connection.
-            if !matches!(peer.serve(&mut canned), Ok(true)) {
-                peers.remove(&token);
+            if !matches!(conn.serve(&mut replies), Ok(true)) {
+                conns.remove(&token);
             }
         }
     }
 }
 
-impl Peer {
+impl Connection {
     fn new(stream: TcpStream) -> Self {
         Self {
             stream,
-            received: vec![0; 16 * 1024],
-            end: 0,
-            out: Vec::new(),
-            sent: 0,
+            read_buf: vec![0; 16 * 1024],
+            read_len: 0,
+            write_buf: Vec::new(),
+            written: 0,
             connected: false,
             closing: false,
         }
     }
 
     /// Reads, answers, writes; whether the connection stays.
-    fn serve(&mut self, canned: &mut Canned) -> Outcome<bool> {
-        let open = self.fill()?;
+    fn serve(&mut self, replies: &mut CannedReplies) -> BenchResult<bool> {
+        let open = self.fill_read_buf()?;
         let mut start = 0;
-        while let Some(prefix) = self.received[start..self.end].first_chunk::<4>() {
+        while let Some(prefix) = self.read_buf[start..self.read_len].first_chunk::<4>() {
             let len = usize::try_from(i32::from_be_bytes(*prefix))
-                .map_err(|_| Failure::Deviation("bad length".into()))?;
+                .map_err(|_| BenchError::Validation("bad length".into()))?;
             if len > 4 << 20 {
-                return Err(Failure::Deviation("a frame above 4 MiB".into()));
+                return Err(BenchError::Validation("a frame above 4 MiB".into()));
             }
-            if self.end - start < 4 + len {
+            if self.read_len - start < 4 + len {
                 break;
             }
-            let frame = &self.received[start + 4..start + 4 + len];
+            let frame = &self.read_buf[start + 4..start + 4 + len];
             if self.connected {
-                self.closing |= canned.answer(frame, &mut self.out)?;
+                self.closing |= replies.handle_request(frame, &mut self.write_buf)?;
             } else {
-                canned.connect(frame, &mut self.out)?;
+                replies.handle_connect(frame, &mut self.write_buf)?;
                 self.connected = true;
             }
             start += 4 + len;
         }
-        self.received.copy_within(start..self.end, 0);
-        self.end -= start;
+        self.read_buf.copy_within(start..self.read_len, 0);
+        self.read_len -= start;
         Ok(self.flush()? && open)
     }
 
-    fn fill(&mut self) -> Outcome<bool> {
+    fn fill_read_buf(&mut self) -> BenchResult<bool> {
         loop {
-            if self.end == self.received.len() {
-                self.received.resize(self.end * 2, 0);
+            if self.read_len == self.read_buf.len() {
+                self.read_buf.resize(self.read_len * 2, 0);
             }
-            let room = self.received.len() - self.end;
-            match self.stream.read(&mut self.received[self.end..]) {
+            let capacity = self.read_buf.len() - self.read_len;
+            match self.stream.read(&mut self.read_buf[self.read_len..]) {
                 Ok(0) => return Ok(false),
                 Ok(len) => {
-                    self.end += len;
-                    if len < room {
+                    self.read_len += len;
+                    if len < capacity {
                         return Ok(true);
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(Failure::Io("could not read".into(), error)),
+                Err(error) => return Err(BenchError::Io("could not read".into(), error)),
             }
         }
     }
 
-    fn flush(&mut self) -> Outcome<bool> {
-        while self.sent < self.out.len() {
-            match self.stream.write(&self.out[self.sent..]) {
-                Ok(len) => self.sent += len,
+    fn flush(&mut self) -> BenchResult<bool> {
+        while self.written < self.write_buf.len() {
+            match self.stream.write(&self.write_buf[self.written..]) {
+                Ok(len) => self.written += len,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(Failure::Io("could not write".into(), error)),
+                Err(error) => return Err(BenchError::Io("could not write".into(), error)),
             }
         }
-        self.out.clear();
-        self.sent = 0;
+        self.write_buf.clear();
+        self.written = 0;
         Ok(!self.closing)
     }
 }
 
-impl Canned {
+impl CannedReplies {
     fn new() -> Self {
         let mut stat = [0; wire::STAT_LEN];
         stat[52..56].copy_from_slice(&1024_i32.to_be_bytes());
@@ -171,24 +171,24 @@ impl Canned {
             data,
             stat,
             zxid: 0,
-            session: 0x0100_0000_0000_0000,
+            last_session_id: 0x0100_0000_0000_0000,
         }
     }
 
-    fn connect(&mut self, frame: &[u8], out: &mut Vec<u8>) -> Outcome<()> {
+    fn handle_connect(&mut self, frame: &[u8], out: &mut Vec<u8>) -> BenchResult<()> {
         let mut request = Cursor::new(frame);
         request.int()?;
         request.long()?;
         let timeout = request.int()?;
         request.long()?;
-        request.nullable()?;
+        request.nullable_buffer()?;
         // Whoever sends the read-only byte expects it back.
-        let read_only = request.end().is_err();
-        self.session += 1;
+        let read_only = request.expect_end().is_err();
+        self.last_session_id += 1;
         wire::frame(out, |out| {
             wire::put_int(out, 0);
             wire::put_int(out, timeout);
-            wire::put_long(out, self.session);
+            wire::put_long(out, self.last_session_id);
             wire::put_buffer(out, &[7; 16]);
             if read_only {
                 out.push(0);
@@ -198,14 +198,14 @@ impl Canned {
     }
 
     /// Answers one request; whether it was the last.
-    fn answer(&mut self, frame: &[u8], out: &mut Vec<u8>) -> Outcome<bool> {
+    fn handle_request(&mut self, frame: &[u8], out: &mut Vec<u8>) -> BenchResult<bool> {
         let mut request = Cursor::new(frame);
         let (xid, op) = (request.int()?, request.int()?);
-        let write = matches!(
+        let is_write = matches!(
             op,
             op::CREATE | op::DELETE | op::SET_DATA | op::MULTI | op::CLOSE_SESSION
         );
-        self.zxid += i64::from(write);
+        self.zxid += i64::from(is_write);
         let start = out.len();
         wire::put_int(out, 0);
         wire::put_int(out, if op == op::PING { -2 } else { xid });
@@ -228,7 +228,7 @@ impl Canned {
 }
 
 /// The results of a multi of plain creates.
-fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> Outcome<()> {
+fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> {
     loop {
         let (op, done, _) = (request.int()?, request.byte()?, request.int()?);
         if done != 0 {
@@ -236,7 +236,7 @@ fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> Outcome<()> {
             return Ok(());
         }
         if op != op::CREATE {
-            return Err(Failure::Deviation("only creates in a multi".into()));
+            return Err(BenchError::Validation("only creates in a multi".into()));
         }
         wire::put_multi_header(out, op::CREATE, false, 0);
         wire::put_buffer(out, request.buffer()?);

@@ -13,27 +13,27 @@ use zk_client::Client;
 use zk_recipes::DistributedQueue;
 
 use crate::procfs;
-use crate::recipes::{Figures, Load, connect};
+use crate::recipes::{Load, LoadResult, connect};
 
 /// What an item holds.
 const ITEM: [u8; 100] = [b'x'; 100];
 
-type Done = Result<(), Box<dyn Error + Send + Sync>>;
+type TaskResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 /// Puts as many items with each client.
 pub(crate) async fn put(
     load: &Load,
     clients: Vec<Client>,
     items: u32,
-) -> Result<Figures, Box<dyn Error + Send + Sync>> {
-    let all = items * u32::try_from(clients.len())?;
+) -> Result<LoadResult, Box<dyn Error + Send + Sync>> {
+    let total = items * u32::try_from(clients.len())?;
     let put = |queue: DistributedQueue| async move {
         for _ in 0..items {
             queue.put(ITEM).await?;
         }
         Ok(())
     };
-    measure(all, clients, &load.path, put).await
+    measure(total, clients, &load.path, put).await
 }
 
 /// Fills a queue, and takes it out with all clients together.
@@ -41,36 +41,36 @@ pub(crate) async fn take(
     load: &Load,
     clients: Vec<Client>,
     items: u32,
-) -> Result<Figures, Box<dyn Error + Send + Sync>> {
+) -> Result<LoadResult, Box<dyn Error + Send + Sync>> {
     let producer = connect(&load.server).await?;
     let queue = DistributedQueue::new(&producer, load.path.as_str())?;
     for _ in 0..items {
         queue.put(ITEM).in_background().await?;
     }
     queue.flush().await?;
-    let left = Arc::new(watch::Sender::new(items));
-    let figures = measure(items, clients, &load.path, |queue: DistributedQueue| {
-        let left = Arc::clone(&left);
+    let remaining = Arc::new(watch::Sender::new(items));
+    let result = measure(items, clients, &load.path, |queue: DistributedQueue| {
+        let remaining = Arc::clone(&remaining);
         async move {
-            let (mut consumer, mut is_over) = (queue.consume(), left.subscribe());
+            let (mut consumer, mut remaining_rx) = (queue.consume(), remaining.subscribe());
             loop {
                 let delivery = tokio::select! {
                     biased;
                     delivery = consumer.next() => delivery.ok_or("a client is closed")??,
-                    () = async { drop(is_over.wait_for(|left| *left == 0).await) } => break,
+                    () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
                 };
                 delivery.ack_in_background().await;
-                left.send_modify(|left| *left -= 1);
+                remaining.send_modify(|remaining| *remaining -= 1);
             }
             Ok(queue.flush().await?)
         }
     });
-    let figures = figures.await?;
+    let result = result.await?;
     if !queue.is_empty().await? {
         return Err("more items were taken than there are".into());
     }
     producer.close().await?;
-    Ok(figures)
+    Ok(result)
 }
 
 /// Runs the same with all clients until it ends.
@@ -79,27 +79,27 @@ async fn measure<F>(
     clients: Vec<Client>,
     path: &str,
     work: impl Fn(DistributedQueue) -> F,
-) -> Result<Figures, Box<dyn Error + Send + Sync>>
+) -> Result<LoadResult, Box<dyn Error + Send + Sync>>
 where
-    F: Future<Output = Done> + Send + 'static,
+    F: Future<Output = TaskResult> + Send + 'static,
 {
-    let cpu = procfs::cpu_of(std::process::id())?;
+    let cpu = procfs::process_cpu_time(std::process::id())?;
     let start = Instant::now();
     let mut tasks = JoinSet::new();
     for client in &clients {
         tasks.spawn(work(DistributedQueue::new(client, path)?));
     }
-    while let Some(done) = tasks.join_next().await {
-        done??;
+    while let Some(joined) = tasks.join_next().await {
+        joined??;
     }
     let seconds = start.elapsed().as_secs_f64();
-    let cpu = procfs::cpu_of(std::process::id())?.saturating_sub(cpu);
+    let cpu = procfs::process_cpu_time(std::process::id())?.saturating_sub(cpu);
     for client in clients {
         client.close().await?;
     }
-    Ok(Figures {
+    Ok(LoadResult {
         rate: f64::from(items) / seconds,
-        hand_over: None,
+        handoff: None,
         cores: cpu.as_secs_f64() / seconds,
     })
 }

@@ -2,7 +2,7 @@
 //! [`elections`], that on queues of work in [`queues`].
 //!
 //! Each contender has a session of its own, and all run on one thread. `zk-bench/java/CuratorLoad.java` does the same with
-//! Apache Curator. Both take a [`Load`] as a line of text, and answer with a line of JSON; see [`answer`].
+//! Apache Curator. Both take a [`Load`] as a line of text, and answer with a line of JSON; see [`run_from_stdin`].
 
 use std::error::Error;
 use std::fmt;
@@ -17,11 +17,11 @@ use zk_client::Client;
 use zk_recipes::{Guard, InterProcessMutex, InterProcessSemaphoreV2};
 
 use crate::caches;
-use crate::elections::{self, End};
-use crate::failure::{Failure, Outcome, Tried};
+use crate::elections::{self, StepDown};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::procfs;
 use crate::queues;
-use crate::sample::{Latency, histogram};
+use crate::sample::{Latency, latency_histogram};
 use crate::workload::Span;
 
 /// That of every contender, with either library.
@@ -35,7 +35,7 @@ pub(crate) enum Recipe {
     /// `InterProcessSemaphoreV2` with so many leases.
     Semaphore(u32),
     /// `LeaderLatch`, whose leaders end their terms so.
-    Latch(End),
+    Latch(StepDown),
     /// `DistributedQueue`: each puts so many items.
     Put(u32),
     /// `DistributedQueue` with so many items, which all take together.
@@ -46,7 +46,7 @@ pub(crate) enum Recipe {
 
 impl Recipe {
     /// How many may hold together.
-    fn limit(self) -> u32 {
+    fn max_holders(self) -> u32 {
         match self {
             Self::Mutex | Self::Latch(_) => 1,
             Self::Semaphore(leases) => leases,
@@ -73,30 +73,30 @@ impl fmt::Display for Load {
         match self.recipe {
             Recipe::Mutex => f.write_str("mutex")?,
             Recipe::Semaphore(leases) => write!(f, "semaphore:{leases}")?,
-            Recipe::Latch(End::Closes) => f.write_str("latch")?,
-            Recipe::Latch(End::Dies) => f.write_str("latch:dies")?,
+            Recipe::Latch(StepDown::CloseLatch) => f.write_str("latch")?,
+            Recipe::Latch(StepDown::KillSession) => f.write_str("latch:dies")?,
             Recipe::Put(items) => write!(f, "put:{items}")?,
             Recipe::Take(items) => write!(f, "take:{items}")?,
             Recipe::Cache => f.write_str("cache")?,
         }
-        let Span { warm, measure } = self.span;
-        let [warm, measure] = [warm, measure].map(|time| time.as_millis());
-        write!(f, " {} {warm} {measure}", self.contenders)
+        let Span { warm_up, measure } = self.span;
+        let [warm_up, measure] = [warm_up, measure].map(|time| time.as_millis());
+        write!(f, " {} {warm_up} {measure}", self.contenders)
     }
 }
 
 impl FromStr for Load {
-    type Err = Failure;
+    type Err = BenchError;
 
-    fn from_str(line: &str) -> Outcome<Self> {
+    fn from_str(line: &str) -> BenchResult<Self> {
         let parse = || {
-            let [server, path, recipe, contenders, warm, measure] =
+            let [server, path, recipe, contenders, warm_up, measure] =
                 line.split(' ').collect::<Vec<_>>().try_into().ok()?;
             let recipe = match recipe {
                 "mutex" => Recipe::Mutex,
                 "cache" => Recipe::Cache,
-                "latch" => Recipe::Latch(End::Closes),
-                "latch:dies" => Recipe::Latch(End::Dies),
+                "latch" => Recipe::Latch(StepDown::CloseLatch),
+                "latch:dies" => Recipe::Latch(StepDown::KillSession),
                 _ => {
                     let (recipe, number) = recipe.split_once(':')?;
                     let number = number.parse().ok()?;
@@ -114,76 +114,76 @@ impl FromStr for Load {
                 recipe,
                 contenders: contenders.parse().ok()?,
                 span: Span {
-                    warm: Duration::from_millis(warm.parse().ok()?),
+                    warm_up: Duration::from_millis(warm_up.parse().ok()?),
                     measure: Duration::from_millis(measure.parse().ok()?),
                 },
             })
         };
-        parse().ok_or_else(|| Failure::Missing(format!("`{line}` describes no load")))
+        parse().ok_or_else(|| BenchError::Setup(format!("`{line}` describes no load")))
     }
 }
 
 /// What a run measured.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Figures {
+pub(crate) struct LoadResult {
     /// Grants per second.
     pub(crate) rate: f64,
     /// The time from the call of `release` until the next contender returns from `acquire`; with one contender, the time
     /// of a release and an acquire. `None` where several hold together.
-    pub(crate) hand_over: Option<Latency>,
+    pub(crate) handoff: Option<Latency>,
     /// CPU that the process of the contenders used, in cores.
     pub(crate) cores: f64,
 }
 
-impl Figures {
+impl LoadResult {
     pub(crate) fn json(self) -> Value {
         json!({
             "rate": self.rate,
-            "p50_us": self.hand_over.map(|latency| latency.p50),
-            "p99_us": self.hand_over.map(|latency| latency.p99),
+            "p50_us": self.handoff.map(|latency| latency.p50),
+            "p99_us": self.handoff.map(|latency| latency.p99),
             "cores": self.cores,
         })
     }
 }
 
 /// Runs each load that the standard input has a line for, and writes its figures in a line of JSON.
-pub(crate) fn answer() -> Outcome<()> {
+pub(crate) fn run_from_stdin() -> BenchResult<()> {
     for line in std::io::stdin().lock().lines() {
-        let load: Load = line.tried(|| "read a load".into())?.parse()?;
-        let figures = match load.recipe {
-            Recipe::Cache => caches::follow(&load)?,
+        let load: Load = line.with_context(|| "read a load".into())?.parse()?;
+        let result = match load.recipe {
+            Recipe::Cache => caches::measure_cache(&load)?,
             _ => run(&load)?.json(),
         };
-        writeln!(std::io::stdout(), "{figures}").tried(|| "write figures".into())?;
+        writeln!(std::io::stdout(), "{result}").with_context(|| "write figures".into())?;
     }
     Ok(())
 }
 
 /// What all contenders share.
-pub(crate) struct Course {
-    from: Instant,
-    until: Instant,
-    limit: u32,
-    seen: Mutex<Seen>,
+pub(crate) struct GrantTracker {
+    start: Instant,
+    end: Instant,
+    max_holders: u32,
+    stats: Mutex<GrantStats>,
 }
 
 /// What they saw.
-struct Seen {
+struct GrantStats {
     holders: u32,
-    released: Option<Instant>,
-    token: Option<u64>,
+    last_release: Option<Instant>,
+    last_token: Option<u64>,
     grants: u64,
     histogram: Histogram<u64>,
 }
 
 /// Runs one load on the calling thread.
-pub(crate) fn run(load: &Load) -> Outcome<Figures> {
+pub(crate) fn run(load: &Load) -> BenchResult<LoadResult> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .tried(|| "build a runtime".into())?;
-    let contended = runtime.block_on(contended(load));
-    contended.map_err(|error| Failure::Deviation(format!("a contender failed: {error}")))
+        .with_context(|| "build a runtime".into())?;
+    let result = runtime.block_on(run_contenders(load));
+    result.map_err(|error| BenchError::Validation(format!("a contender failed: {error}")))
 }
 
 /// A session for one contender.
@@ -192,7 +192,7 @@ pub(crate) async fn connect(server: &str) -> Result<Client, zk_client::Error> {
     builder.connect().await
 }
 
-async fn contended(load: &Load) -> Result<Figures, Box<dyn Error + Send + Sync>> {
+async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send + Sync>> {
     let mut clients = Vec::new();
     for _ in 0..load.contenders {
         clients.push(connect(&load.server).await?);
@@ -202,119 +202,127 @@ async fn contended(load: &Load) -> Result<Figures, Box<dyn Error + Send + Sync>>
         Recipe::Take(items) => return queues::take(load, clients, items).await,
         _ => {}
     }
-    let from = Instant::now() + load.span.warm;
-    let course = Arc::new(Course {
-        from,
-        until: from + load.span.measure,
-        limit: load.recipe.limit(),
-        seen: Mutex::new(Seen {
+    let start = Instant::now() + load.span.warm_up;
+    let tracker = Arc::new(GrantTracker {
+        start,
+        end: start + load.span.measure,
+        max_holders: load.recipe.max_holders(),
+        stats: Mutex::new(GrantStats {
             holders: 0,
-            released: None,
-            token: None,
+            last_release: None,
+            last_token: None,
             grants: 0,
-            histogram: histogram(),
+            histogram: latency_histogram(),
         }),
     });
     // Tasks of the runtime, as in a service: a local set has the runtime poll its driver once more each time.
     let mut tasks = Vec::new();
     for client in clients {
-        let course = Arc::clone(&course);
+        let tracker = Arc::clone(&tracker);
         tasks.push(match load.recipe {
             Recipe::Mutex => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
-                tokio::spawn(contend(client, course, async move || mutex.acquire().await))
+                tokio::spawn(contend(client, tracker, async move || {
+                    mutex.acquire().await
+                }))
             }
             Recipe::Semaphore(leases) => {
                 let semaphore = InterProcessSemaphoreV2::new(&client, load.path.as_str(), leases)?;
                 let acquire = async move || semaphore.acquire().await;
-                tokio::spawn(contend(client, course, acquire))
+                tokio::spawn(contend(client, tracker, acquire))
             }
             Recipe::Put(_) | Recipe::Take(_) | Recipe::Cache => {
                 unreachable!("they have no holders")
             }
-            Recipe::Latch(end) => {
-                let part = elections::take_part(client, load.clone(), end, course);
-                tokio::spawn(async move { part.await.map_err(|error| error.to_string()) })
+            Recipe::Latch(step_down) => {
+                let contender =
+                    elections::run_participant(client, load.clone(), step_down, tracker);
+                tokio::spawn(async move { contender.await.map_err(|error| error.to_string()) })
             }
         });
     }
-    tokio::time::sleep_until(course.from.into()).await;
-    let before = procfs::cpu_of(std::process::id())?;
-    tokio::time::sleep_until(course.until.into()).await;
-    let cpu = procfs::cpu_of(std::process::id())?.saturating_sub(before);
+    tokio::time::sleep_until(tracker.start.into()).await;
+    let before = procfs::process_cpu_time(std::process::id())?;
+    tokio::time::sleep_until(tracker.end.into()).await;
+    let cpu = procfs::process_cpu_time(std::process::id())?.saturating_sub(before);
     for task in tasks {
         task.await??;
     }
-    let (seconds, seen) = (load.span.measure.as_secs_f64(), course.seen());
+    let (seconds, stats) = (load.span.measure.as_secs_f64(), tracker.stats());
     #[expect(
         clippy::cast_precision_loss,
         reason = "grants of a few seconds are far below 2^52"
     )]
-    let rate = seen.grants as f64 / seconds;
-    Ok(Figures {
+    let rate = stats.grants as f64 / seconds;
+    Ok(LoadResult {
         rate,
-        hand_over: Latency::of(&seen.histogram),
+        handoff: Latency::from_histogram(&stats.histogram),
         cores: cpu.as_secs_f64() / seconds,
     })
 }
 
 async fn contend(
     client: Client,
-    course: Arc<Course>,
+    tracker: Arc<GrantTracker>,
     acquire: impl AsyncFn() -> Result<Guard, zk_recipes::Error>,
 ) -> Result<(), String> {
     loop {
         let guard = acquire().await.map_err(|error| error.to_string())?;
         let now = Instant::now();
-        course.granted(now, guard.fencing_token().get())?;
-        course.releasing();
+        tracker.on_grant(now, guard.fencing_token().get())?;
+        tracker.on_release();
         guard.release().await.map_err(|error| error.to_string())?;
-        if now >= course.until {
+        if now >= tracker.end {
             return client.close().await.map_err(|error| error.to_string());
         }
     }
 }
 
-impl Course {
+impl GrantTracker {
     /// Whether the time is up.
-    pub(crate) fn is_over(&self) -> bool {
-        Instant::now() >= self.until
+    pub(crate) fn is_finished(&self) -> bool {
+        Instant::now() >= self.end
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stats(&self) -> MutexGuard<'_, GrantStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Somebody holds from now on.
-    pub(crate) fn granted(&self, now: Instant, token: u64) -> Result<(), String> {
-        let mut seen = self.seen();
-        seen.holders += 1;
-        if seen.holders > self.limit {
+    pub(crate) fn on_grant(&self, now: Instant, token: u64) -> Result<(), String> {
+        let mut stats = self.stats();
+        stats.holders += 1;
+        if stats.holders > self.max_holders {
             return Err(format!(
                 "{} hold what {} may hold",
-                seen.holders, self.limit
+                stats.holders, self.max_holders
             ));
         }
-        let alone = self.limit == 1;
-        if seen.token.replace(token).is_some_and(|last| token <= last) && alone {
+        let exclusive = self.max_holders == 1;
+        if stats
+            .last_token
+            .replace(token)
+            .is_some_and(|last| token <= last)
+            && exclusive
+        {
             return Err(format!("the fencing token {token} does not rise"));
         }
-        if now < self.from || now >= self.until {
+        if now < self.start || now >= self.end {
             return Ok(());
         }
-        seen.grants += 1;
-        if let (true, Some(released)) = (alone, seen.released) {
-            let nanos = u64::try_from((now - released).as_nanos()).unwrap_or(u64::MAX);
-            seen.histogram.saturating_record(nanos);
+        stats.grants += 1;
+        if let (true, Some(last_release)) = (exclusive, stats.last_release) {
+            let nanos = u64::try_from((now - last_release).as_nanos()).unwrap_or(u64::MAX);
+            stats.histogram.saturating_record(nanos);
         }
         Ok(())
     }
 
     /// A holder lets go now.
-    pub(crate) fn releasing(&self) {
-        let mut seen = self.seen();
-        seen.holders -= 1;
-        seen.released = Some(Instant::now());
+    pub(crate) fn on_release(&self) {
+        let mut stats = self.stats();
+        stats.holders -= 1;
+        stats.last_release = Some(Instant::now());
     }
 }
 
@@ -323,8 +331,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_is_read_back_from_its_line() {
-        let latches = [End::Closes, End::Dies].map(Recipe::Latch);
+    fn load_round_trips_through_its_text_form() {
+        let latches = [StepDown::CloseLatch, StepDown::KillSession].map(Recipe::Latch);
         for recipe in [
             Recipe::Mutex,
             Recipe::Semaphore(3),
@@ -341,7 +349,7 @@ mod tests {
                 recipe,
                 contenders: 8,
                 span: Span {
-                    warm: Duration::from_millis(300),
+                    warm_up: Duration::from_millis(300),
                     measure: Duration::from_secs(2),
                 },
             };
@@ -353,23 +361,23 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_of_a_mutex_fail_the_run() {
+    fn two_concurrent_mutex_holders_fail_run() {
         let now = Instant::now();
-        let course = Course {
-            from: now,
-            until: now + Duration::from_secs(1),
-            limit: 1,
-            seen: Mutex::new(Seen {
+        let tracker = GrantTracker {
+            start: now,
+            end: now + Duration::from_secs(1),
+            max_holders: 1,
+            stats: Mutex::new(GrantStats {
                 holders: 0,
-                released: None,
-                token: None,
+                last_release: None,
+                last_token: None,
                 grants: 0,
-                histogram: histogram(),
+                histogram: latency_histogram(),
             }),
         };
-        course.granted(now, 1).unwrap();
-        course.releasing();
-        course.granted(now, 2).unwrap();
-        assert!(course.granted(now, 3).is_err());
+        tracker.on_grant(now, 1).unwrap();
+        tracker.on_release();
+        tracker.on_grant(now, 2).unwrap();
+        assert!(tracker.on_grant(now, 3).is_err());
     }
 }

@@ -27,25 +27,25 @@ pub(crate) struct Latency {
 
 impl Latency {
     /// From a histogram of nanoseconds; `None` when it is empty.
-    pub(crate) fn of(histogram: &Histogram<u64>) -> Option<Self> {
-        let at = |quantile| us(histogram.value_at_quantile(quantile));
+    pub(crate) fn from_histogram(histogram: &Histogram<u64>) -> Option<Self> {
+        let quantile_us = |quantile| nanos_to_micros(histogram.value_at_quantile(quantile));
         (!histogram.is_empty()).then(|| Self {
-            p50: at(0.5),
-            p99: at(0.99),
-            p999: at(0.999),
+            p50: quantile_us(0.5),
+            p99: quantile_us(0.99),
+            p999: quantile_us(0.999),
         })
     }
 }
 
 /// For latencies in nanoseconds up to two minutes, longer than any patience here; longer ones count as two minutes.
-pub(crate) fn histogram() -> Histogram<u64> {
+pub(crate) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 120_000_000_000, 3)
         .expect("the bounds and three digits are allowed")
 }
 
 /// Nanoseconds as microseconds. Latencies are far below 2^52 ns.
 #[expect(clippy::cast_precision_loss, reason = "a latency is far below 2^52 ns")]
-pub(crate) fn us(nanos: u64) -> f64 {
+pub(crate) fn nanos_to_micros(nanos: u64) -> f64 {
     nanos as f64 / 1_000.0
 }
 
@@ -94,15 +94,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_survive_the_histogram() {
-        let mut histogram = histogram();
+    fn histogram_reports_recorded_latency_in_microseconds() {
+        let mut histogram = latency_histogram();
         histogram.saturating_record_n(50_000, 3);
-        let p50 = Latency::of(&histogram).unwrap().p50;
+        let p50 = Latency::from_histogram(&histogram).unwrap().p50;
         assert!((49.9..50.1).contains(&p50), "{p50}");
     }
 
     #[test]
-    fn a_median_needs_no_order() {
+    fn spread_computes_median_and_range_of_unsorted_values() {
         let spread = Spread::of([9.0, 1.0, 5.0]).unwrap();
         assert_eq!((spread.median, spread.min, spread.max), (5.0, 1.0, 9.0));
         assert_eq!(Spread::of([1.0, 2.0, 4.0, 8.0]).unwrap().median, 3.0);

@@ -12,32 +12,32 @@ use std::time::{Duration, Instant};
 use testkit::options::Options;
 use testkit::process::{self, Cluster, Program};
 
-use crate::conn::Plain;
-use crate::failure::{Failure, Outcome, Tried, demand};
+use crate::conn::BlockingConn;
+use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 use crate::workload::Target;
 
 /// How long a server may take until it serves; recovery of a million nodes on a busy machine included.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long one attempt to open a session waits for an answer, so that one swallowed at start costs little.
-const ATTEMPT_PATIENCE: Duration = Duration::from_millis(1_000);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Pause between attempts: the resolution of start and recovery times.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Where Debian puts its jars.
-const JARS: &str = "/usr/share/java";
+const JAR_DIR: &str = "/usr/share/java";
 
 /// Where servers keep logs and snapshots, below their data directories.
-pub(crate) const FILES: &str = "version-2";
+pub(crate) const VERSION_DIR: &str = "version-2";
 
 /// The manifest of the first names its dependencies; the second is a logger that costs nothing.
 const APACHE_JARS: [&str; 2] = ["zookeeper.jar", "slf4j-nop.jar"];
 
 /// Who serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum ServerKind {
     Ours,
     /// An earlier build of our server.
     Baseline,
@@ -45,7 +45,7 @@ pub(crate) enum Kind {
     Null,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ServerKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ours => "zk-server",
@@ -58,12 +58,12 @@ impl fmt::Display for Kind {
 
 /// Whether transactions are forced to disk before they are answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Forcing {
+pub(crate) enum Fsync {
     On,
     Off,
 }
 
-impl fmt::Display for Forcing {
+impl fmt::Display for Fsync {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::On => "fsync on",
@@ -81,10 +81,11 @@ pub(crate) struct Programs {
 
 impl Programs {
     /// `ours` is the path of `zk-server`; by default it lies next to this program.
-    pub(crate) fn find(ours: Option<PathBuf>) -> Outcome<Self> {
-        let this = this_program()?;
-        let ours = ours.unwrap_or_else(|| this.with_file_name("zk-server"));
-        let ours = std::path::absolute(&ours).tried(|| format!("resolve {}", ours.display()))?;
+    pub(crate) fn find(ours: Option<PathBuf>) -> BenchResult<Self> {
+        let exe = current_exe()?;
+        let ours = ours.unwrap_or_else(|| exe.with_file_name("zk-server"));
+        let ours =
+            std::path::absolute(&ours).with_context(|| format!("resolve {}", ours.display()))?;
         Ok(Self {
             ours,
             baseline: None,
@@ -92,34 +93,35 @@ impl Programs {
     }
 
     /// Adds an earlier build of `zk-server`.
-    pub(crate) fn with_baseline(mut self, path: &Path) -> Outcome<Self> {
-        let path = std::path::absolute(path).tried(|| format!("resolve {}", path.display()))?;
+    pub(crate) fn with_baseline(mut self, path: &Path) -> BenchResult<Self> {
+        let path =
+            std::path::absolute(path).with_context(|| format!("resolve {}", path.display()))?;
         self.baseline = Some(path);
         Ok(self)
     }
 
-    fn baseline(&self) -> Outcome<&Path> {
-        let missing = || Failure::Missing("no earlier build was named with --baseline".into());
+    fn baseline(&self) -> BenchResult<&Path> {
+        let missing = || BenchError::Setup("no earlier build was named with --baseline".into());
         self.baseline.as_deref().ok_or_else(missing)
     }
 
     /// Fails early, with what to do, when a program of these kinds is missing.
-    pub(crate) fn require(&self, kinds: &[Kind]) -> Outcome<()> {
+    pub(crate) fn require(&self, kinds: &[ServerKind]) -> BenchResult<()> {
         for kind in kinds {
             match kind {
-                Kind::Null => {}
-                Kind::Ours => require_file(
+                ServerKind::Null => {}
+                ServerKind::Ours => require_file(
                     &self.ours,
                     "build it with `cargo build -p zk-server-lite` in the same profile, or name it with --server",
                 )?,
-                Kind::Baseline => require_file(
+                ServerKind::Baseline => require_file(
                     self.baseline()?,
                     "build the commit to compare with, and keep its zk-server",
                 )?,
-                Kind::Apache => {
+                ServerKind::Apache => {
                     for jar in APACHE_JARS {
                         require_file(
-                            &Path::new(JARS).join(jar),
+                            &Path::new(JAR_DIR).join(jar),
                             "install Debian's package zookeeper, or leave Apache out with --without-apache",
                         )?;
                     }
@@ -129,7 +131,7 @@ impl Programs {
                         .stderr(Stdio::null())
                         .status();
                     if !java.is_ok_and(|status| status.success()) {
-                        return Err(Failure::Missing("no Java found: install default-jre-headless, or leave Apache out with --without-apache".into()));
+                        return Err(BenchError::Setup("no Java found: install default-jre-headless, or leave Apache out with --without-apache".into()));
                     }
                 }
             }
@@ -138,126 +140,126 @@ impl Programs {
     }
 }
 
-fn require_file(path: &Path, remedy: &str) -> Outcome<()> {
+fn require_file(path: &Path, hint: &str) -> BenchResult<()> {
     if path.is_file() {
         Ok(())
     } else {
-        Err(Failure::Missing(format!(
-            "{} is missing: {remedy}",
+        Err(BenchError::Setup(format!(
+            "{} is missing: {hint}",
             path.display()
         )))
     }
 }
 
-fn this_program() -> Outcome<PathBuf> {
-    std::env::current_exe().tried(|| "find this program".into())
+fn current_exe() -> BenchResult<PathBuf> {
+    std::env::current_exe().with_context(|| "find this program".into())
 }
 
 /// Prepares an ensemble in `dir`, without starting it. Among equal members the last one leads.
 pub(crate) fn prepare_ensemble(
-    kind: Kind,
+    kind: ServerKind,
     dir: &Path,
-    forcing: Forcing,
+    fsync: Fsync,
     members: usize,
-) -> Outcome<Vec<Server>> {
-    let options = options(forcing).set("initLimit", 30).set("syncLimit", 5);
-    let cluster = Cluster::new(&options, dir, members, 0).map_err(Failure::Missing)?;
+) -> BenchResult<Vec<Server>> {
+    let options = options(fsync).set("initLimit", 30).set("syncLimit", 5);
+    let cluster = Cluster::new(&options, dir, members, 0).map_err(BenchError::Setup)?;
     let members = cluster.members.into_iter();
     Ok(members.map(|process| Server { kind, process }).collect())
 }
 
-fn options(forcing: Forcing) -> Options {
+fn options(fsync: Fsync) -> Options {
     let options = Options::empty().set("tickTime", 2000);
     let options = options.set("maxClientCnxns", 0);
-    match forcing {
-        Forcing::On => options,
-        Forcing::Off => options.set("forceSync", "no"),
+    match fsync {
+        Fsync::On => options,
+        Fsync::Off => options.set("forceSync", "no"),
     }
 }
 
 /// A server to measure. Dropping it kills the process.
 pub(crate) struct Server {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ServerKind,
     process: process::Server,
 }
 
 impl Server {
     /// Starts a standalone server on `dir`, which may already hold data, without waiting for it.
     pub(crate) fn spawn(
-        kind: Kind,
+        kind: ServerKind,
         programs: &Programs,
         dir: &Path,
-        forcing: Forcing,
-    ) -> Outcome<Self> {
-        let process = process::Server::new(&options(forcing), dir).map_err(Failure::Missing)?;
+        fsync: Fsync,
+    ) -> BenchResult<Self> {
+        let process = process::Server::new(&options(fsync), dir).map_err(BenchError::Setup)?;
         let mut server = Self { kind, process };
         server.launch(programs)?;
         Ok(server)
     }
 
     /// Spawns the process, without waiting for it to serve.
-    pub(crate) fn launch(&mut self, programs: &Programs) -> Outcome<()> {
-        let run = |program| self.process.command(&program).map_err(Failure::Missing);
+    pub(crate) fn launch(&mut self, programs: &Programs) -> BenchResult<()> {
+        let command_for = |program| self.process.command(&program).map_err(BenchError::Setup);
         let mut command = match self.kind {
-            Kind::Ours => run(Program::Ours(programs.ours.clone()))?,
-            Kind::Baseline => run(Program::Ours(programs.baseline()?.to_owned()))?,
-            Kind::Apache => {
+            ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
+            ServerKind::Baseline => command_for(Program::Ours(programs.baseline()?.to_owned()))?,
+            ServerKind::Apache => {
                 // Unlike in tests, the JIT compiler and garbage collector keep their defaults.
-                let class_path = APACHE_JARS.map(|jar| format!("{JARS}/{jar}")).join(":");
-                run(Program::Apache {
+                let class_path = APACHE_JARS.map(|jar| format!("{JAR_DIR}/{jar}")).join(":");
+                command_for(Program::Apache {
                     java: "java".into(),
                     options: vec!["-Xmx2g".into(), "-cp".into(), class_path.into()],
                 })?
             }
-            Kind::Null => {
-                let mut command = Command::new(this_program()?);
+            ServerKind::Null => {
+                let mut command = Command::new(current_exe()?);
                 command.args(["null", "--listen", &self.process.addr().to_string()]);
                 command
             }
         };
         command.env_remove("RUST_LOG");
-        self.process.spawn(command).map_err(Failure::Missing)
+        self.process.spawn(command).map_err(BenchError::Setup)
     }
 
     /// Returns the directory of its logs and snapshots.
-    pub(crate) fn files(&self) -> PathBuf {
-        self.process.data_dir().join(FILES)
+    pub(crate) fn version_dir(&self) -> PathBuf {
+        self.process.data_dir().join(VERSION_DIR)
     }
 
     /// Starts and waits until it serves; the time from the start of the process to the first answered read.
     pub(crate) fn start(
-        kind: Kind,
+        kind: ServerKind,
         programs: &Programs,
         dir: &Path,
-        forcing: Forcing,
-    ) -> Outcome<(Self, Duration)> {
-        let begun = Instant::now();
-        let mut server = Self::spawn(kind, programs, dir, forcing)?;
-        server.serves("/")?;
-        Ok((server, begun.elapsed()))
+        fsync: Fsync,
+    ) -> BenchResult<(Self, Duration)> {
+        let start = Instant::now();
+        let mut server = Self::spawn(kind, programs, dir, fsync)?;
+        server.wait_until_serving("/")?;
+        Ok((server, start.elapsed()))
     }
 
     /// Waits until a read of this node is answered, for a recovering server too.
-    pub(crate) fn serves(&mut self, path: &str) -> Outcome<()> {
-        let deadline = Instant::now() + START_PATIENCE;
+    pub(crate) fn wait_until_serving(&mut self, path: &str) -> BenchResult<()> {
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
-            let served = match Plain::try_open(self.process.addr(), ATTEMPT_PATIENCE) {
+            let served = match BlockingConn::try_open(self.process.addr(), CONNECT_TIMEOUT) {
                 // A server that starts may still drop the session it has just opened.
-                Ok(mut plain) => plain.call(wire::get_data(path, false)).map(|(err, _)| err),
-                Err(error) => Err(Failure::Io("could not open a session".into(), error)),
+                Ok(mut conn) => conn.call(wire::get_data(path, false)).map(|(err, _)| err),
+                Err(error) => Err(BenchError::Io("could not open a session".into(), error)),
             };
             match served {
                 Ok(err) => {
-                    demand!(
+                    ensure!(
                         err == 0,
                         "{} answers a read of {path} with {err}",
                         self.kind
                     );
                     return Ok(());
                 }
-                Err(failure) if Instant::now() > deadline => {
-                    return Err(Failure::TimedOut(format!(
-                        "{} does not serve ({failure}):\n{}",
+                Err(error) if Instant::now() > deadline => {
+                    return Err(BenchError::TimedOut(format!(
+                        "{} does not serve ({error}):\n{}",
                         self.kind,
                         self.process.log_tail()
                     )));
@@ -265,13 +267,13 @@ impl Server {
                 Err(_) => {}
             }
             if let Some(status) = self.process.exit_status() {
-                return Err(Failure::Missing(format!(
+                return Err(BenchError::Setup(format!(
                     "{} ended with {status}:\n{}",
                     self.kind,
                     self.process.log_tail()
                 )));
             }
-            pause();
+            sleep_before_retry();
         }
     }
 
@@ -283,7 +285,7 @@ impl Server {
         Target {
             addr: self.process.addr(),
             pid: Some(self.pid()),
-            exact: self.kind != Kind::Null,
+            has_data_tree: self.kind != ServerKind::Null,
         }
     }
 
@@ -297,6 +299,6 @@ impl Server {
     clippy::disallowed_methods,
     reason = "another process offers nothing to wait for: its port is polled, with a deadline"
 )]
-fn pause() {
-    std::thread::sleep(ATTEMPT_PAUSE);
+fn sleep_before_retry() {
+    std::thread::sleep(RETRY_INTERVAL);
 }

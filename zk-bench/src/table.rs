@@ -15,7 +15,7 @@ impl Table {
         }
     }
 
-    pub(crate) fn row(&mut self, cells: Vec<String>) {
+    pub(crate) fn add_row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
     }
 
@@ -33,7 +33,7 @@ impl Table {
             .map(|column| width(column).unwrap_or(0))
             .collect();
         let mut out = String::new();
-        for (at, row) in self.rows.iter().enumerate() {
+        for (index, row) in self.rows.iter().enumerate() {
             for (column, width) in widths.iter().enumerate() {
                 let cell = row.get(column).map_or("", String::as_str);
                 let padding = " ".repeat(width - cell.chars().count());
@@ -44,7 +44,7 @@ impl Table {
                 });
             }
             out.push_str("|\n");
-            if at == 0 {
+            if index == 0 {
                 for (column, width) in widths.iter().enumerate() {
                     let dashes = "-".repeat(width + 1);
                     out.push_str(&if column == 0 {
@@ -63,18 +63,18 @@ impl Table {
 /// A number with about three digits that count.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
-        size if size >= 1_000.0 => grouped(value),
-        size if size >= 100.0 => format!("{value:.0}"),
-        size if size >= 10.0 => format!("{value:.1}"),
+        magnitude if magnitude >= 1_000.0 => with_thousands_separators(value),
+        magnitude if magnitude >= 100.0 => format!("{value:.0}"),
+        magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
     }
 }
 
-fn grouped(value: f64) -> String {
+fn with_thousands_separators(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at) % 3 == 0 && !out.ends_with('-') {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 && !out.ends_with('-') {
             out.push(',');
         }
         out.push(digit);
@@ -107,16 +107,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_rounded_and_grouped_by_thousands() {
         assert_eq!(number(1_234_567.8), "1,234,568");
         assert_eq!(number(123.4), "123");
         assert_eq!(number(1.234), "1.23");
     }
 
     #[test]
-    fn columns_line_up() {
+    fn columns_are_padded_to_widest_cell() {
         let mut table = Table::new(&["a", "b"]);
-        table.row(vec!["long".into(), "1".into()]);
+        table.add_row(vec!["long".into(), "1".into()]);
         assert_eq!(table.text(), "| a    | b |\n|------|--:|\n| long | 1 |\n");
     }
 }

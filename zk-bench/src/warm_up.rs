@@ -4,47 +4,48 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use crate::failure::{Failure, Outcome};
+use crate::error::{BenchError, BenchResult};
 use crate::sample::Spread;
-use crate::server::Kind;
+use crate::server::ServerKind;
 use crate::workload::Span;
 
 /// One step of a warm-up.
 pub(crate) const STEP: Span = Span {
-    warm: Duration::ZERO,
+    warm_up: Duration::ZERO,
     measure: Duration::from_secs(1),
 };
 /// A JVM's rate has plateaus between compiler tiers, which a shorter warm-up takes for the end.
-pub(crate) const JVM_MINIMUM: Duration = Duration::from_secs(30);
-const MAXIMUM: Duration = Duration::from_secs(300);
+pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(30);
+const MAX_DURATION: Duration = Duration::from_secs(300);
 const MIN_STEPS: usize = 6;
 /// The gain from one third of the warm-up to the next that still counts as stable.
 const TOLERANCE: f64 = 1.05;
 
 /// Returns the shortest warm-up for a server.
-pub(crate) fn minimum(kind: Kind) -> Duration {
+pub(crate) fn min_duration(kind: ServerKind) -> Duration {
     match kind {
-        Kind::Apache => JVM_MINIMUM,
+        ServerKind::Apache => JVM_MIN_DURATION,
         _ => Duration::ZERO,
     }
 }
 
-/// Repeats `step`, which returns a rate, for at least `minimum` and until the rate stops rising.
+/// Repeats `step`, which returns a rate, for at least `min_duration` and until the rate stops rising.
 /// Reports the result on standard error, and fails if the rate never settles.
 pub(crate) fn until_stable(
-    what: impl Display,
-    minimum: Duration,
-    mut step: impl FnMut() -> Outcome<f64>,
-) -> Outcome<()> {
+    label: impl Display,
+    min_duration: Duration,
+    mut step: impl FnMut() -> BenchResult<f64>,
+) -> BenchResult<()> {
     let (start, mut rates) = (Instant::now(), Vec::new());
-    while start.elapsed() < minimum || !is_stable(&rates) {
-        if start.elapsed() > MAXIMUM {
-            let error = format!("{what}: the rate still rises after {MAXIMUM:?}: {rates:.0?}");
-            return Err(Failure::Deviation(error));
+    while start.elapsed() < min_duration || !is_stable(&rates) {
+        if start.elapsed() > MAX_DURATION {
+            let error =
+                format!("{label}: the rate still rises after {MAX_DURATION:?}: {rates:.0?}");
+            return Err(BenchError::Validation(error));
         }
         rates.push(step()?);
     }
-    eprintln!("{what}: stable after {:.0?}: {rates:.0?}", start.elapsed());
+    eprintln!("{label}: stable after {:.0?}: {rates:.0?}", start.elapsed());
     Ok(())
 }
 
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warm_up_outlasts_a_slow_ramp() {
+    fn warm_up_continues_through_slow_ramp() {
         // The last gains are below 2% per step.
         let mut steps = 0;
         let ramp = || {

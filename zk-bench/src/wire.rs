@@ -4,7 +4,7 @@
 //! generator share would not be noticed. A request is built once as a whole frame, with its length, and then changed in
 //! place; replies are read without copying.
 
-use crate::failure::{Failure, Outcome, demand};
+use crate::error::{BenchError, BenchResult, ensure};
 
 /// Operation codes, by the names of the protocol.
 pub(crate) mod op {
@@ -36,7 +36,7 @@ pub(crate) const XID_NOTIFICATION: i32 = -1;
 pub(crate) const NO_NODE: i32 = -101;
 
 /// Where the xid stands in a request frame.
-const XID_AT: usize = 4;
+const XID_OFFSET: usize = 4;
 
 /// Bytes of a Stat.
 pub(crate) const STAT_LEN: usize = 68;
@@ -78,29 +78,29 @@ fn request(op: i32, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 /// Appends `request` with this xid.
 pub(crate) fn put_request(out: &mut Vec<u8>, request: &[u8], xid: i32) {
-    let at = out.len();
+    let offset = out.len();
     out.extend_from_slice(request);
-    set_xid(&mut out[at..], xid);
+    set_xid(&mut out[offset..], xid);
 }
 
 /// Patches the xid of a request frame.
 pub(crate) fn set_xid(request: &mut [u8], xid: i32) {
-    request[XID_AT..XID_AT + 4].copy_from_slice(&xid.to_be_bytes());
+    request[XID_OFFSET..XID_OFFSET + 4].copy_from_slice(&xid.to_be_bytes());
 }
 
 /// The first frame of a connection: a new session with this timeout in milliseconds.
 pub(crate) fn connect(timeout_ms: i32) -> Vec<u8> {
-    attach(timeout_ms, 0, &[0; 16])
+    resume_session(timeout_ms, 0, &[0; 16])
 }
 
 /// The same for a session that is there.
-pub(crate) fn attach(timeout_ms: i32, session: i64, password: &[u8]) -> Vec<u8> {
+pub(crate) fn resume_session(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     frame(&mut out, |out| {
         put_int(out, 0);
         put_long(out, 0);
         put_int(out, timeout_ms);
-        put_long(out, session);
+        put_long(out, session_id);
         put_buffer(out, password);
         out.push(0);
     });
@@ -187,25 +187,25 @@ pub(crate) fn close_session() -> Vec<u8> {
 }
 
 /// All that a new connection sends to end a session that is another one's.
-pub(crate) fn end_session(session: i64, password: &[u8]) -> Vec<u8> {
-    let mut requests = attach(10_000, session, password);
+pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
+    let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
     requests
 }
 
 /// Where the bytes of `needle` start in `frame`, for patching; every occurrence, in order.
-pub(crate) fn places(frame: &[u8], needle: &[u8]) -> Vec<usize> {
+pub(crate) fn find_offsets(frame: &[u8], needle: &[u8]) -> Vec<usize> {
     frame
         .windows(needle.len())
         .enumerate()
         .filter(|(_, window)| *window == needle)
-        .map(|(at, _)| at)
+        .map(|(offset, _)| offset)
         .collect()
 }
 
 /// Writes `value` as ten decimal digits, as sequential nodes have them.
-pub(crate) fn put_digits(place: &mut [u8], mut value: u64) {
-    for digit in place.iter_mut().take(10).rev() {
+pub(crate) fn put_digits(dest: &mut [u8], mut value: u64) {
+    for digit in dest.iter_mut().take(10).rev() {
         *digit = b'0' + u8::try_from(value % 10).expect("below ten");
         value /= 10;
     }
@@ -237,9 +237,9 @@ impl<'a> Cursor<'a> {
         Self { rest: frame }
     }
 
-    fn take(&mut self, len: usize) -> Outcome<&'a [u8]> {
+    fn take(&mut self, len: usize) -> BenchResult<&'a [u8]> {
         if self.rest.len() < len {
-            return Err(Failure::Deviation(format!(
+            return Err(BenchError::Validation(format!(
                 "a reply ends {} bytes early",
                 len - self.rest.len()
             )));
@@ -249,32 +249,32 @@ impl<'a> Cursor<'a> {
         Ok(head)
     }
 
-    pub(crate) fn int(&mut self) -> Outcome<i32> {
+    pub(crate) fn int(&mut self) -> BenchResult<i32> {
         Ok(i32::from_be_bytes(
             self.take(4)?.try_into().expect("four bytes were taken"),
         ))
     }
 
-    pub(crate) fn long(&mut self) -> Outcome<i64> {
+    pub(crate) fn long(&mut self) -> BenchResult<i64> {
         Ok(i64::from_be_bytes(
             self.take(8)?.try_into().expect("eight bytes were taken"),
         ))
     }
 
-    pub(crate) fn byte(&mut self) -> Outcome<u8> {
+    pub(crate) fn byte(&mut self) -> BenchResult<u8> {
         Ok(self.take(1)?[0])
     }
 
-    pub(crate) fn buffer(&mut self) -> Outcome<&'a [u8]> {
+    pub(crate) fn buffer(&mut self) -> BenchResult<&'a [u8]> {
         let len = self.int()?;
         self.take(
             usize::try_from(len)
-                .map_err(|_| Failure::Deviation(format!("a value has the length {len}")))?,
+                .map_err(|_| BenchError::Validation(format!("a value has the length {len}")))?,
         )
     }
 
     /// A buffer that may be null.
-    pub(crate) fn nullable(&mut self) -> Outcome<Option<&'a [u8]>> {
+    pub(crate) fn nullable_buffer(&mut self) -> BenchResult<Option<&'a [u8]>> {
         if self.rest.starts_with(&(-1_i32).to_be_bytes()) {
             self.take(4)?;
             return Ok(None);
@@ -282,7 +282,7 @@ impl<'a> Cursor<'a> {
         self.buffer().map(Some)
     }
 
-    pub(crate) fn header(&mut self) -> Outcome<ReplyHeader> {
+    pub(crate) fn header(&mut self) -> BenchResult<ReplyHeader> {
         Ok(ReplyHeader {
             xid: self.int()?,
             zxid: self.long()?,
@@ -290,11 +290,11 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    pub(crate) fn stat(&mut self) -> Outcome<Stat> {
+    pub(crate) fn stat(&mut self) -> BenchResult<Stat> {
         let bytes = self.take(STAT_LEN)?;
-        let int = |at: usize| {
+        let int = |offset: usize| {
             i32::from_be_bytes(
-                bytes[at..at + 4]
+                bytes[offset..offset + 4]
                     .try_into()
                     .expect("the slice has four bytes"),
             )
@@ -306,8 +306,8 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    pub(crate) fn end(&self) -> Outcome<()> {
-        demand!(
+    pub(crate) fn expect_end(&self) -> BenchResult<()> {
+        ensure!(
             self.rest.is_empty(),
             "a reply has {} bytes too many",
             self.rest.len()
@@ -317,29 +317,29 @@ impl<'a> Cursor<'a> {
 }
 
 /// A notification: type and path, after its header was read.
-pub(crate) fn event<'a>(cursor: &mut Cursor<'a>) -> Outcome<(i32, &'a [u8])> {
+pub(crate) fn parse_watch_event<'a>(cursor: &mut Cursor<'a>) -> BenchResult<(i32, &'a [u8])> {
     let kind = cursor.int()?;
     let state = cursor.int()?;
-    demand!(state == 3, "a notification has the state {state}");
+    ensure!(state == 3, "a notification has the state {state}");
     let path = cursor.buffer()?;
-    cursor.end()?;
+    cursor.expect_end()?;
     Ok((kind, path))
 }
 
 /// Session id and password of a connect response.
-pub(crate) fn connected(frame: &[u8]) -> Outcome<(i64, [u8; 16])> {
+pub(crate) fn parse_connect_response(frame: &[u8]) -> BenchResult<(i64, [u8; 16])> {
     let mut cursor = Cursor::new(frame);
     let version = cursor.int()?;
     let timeout = cursor.int()?;
-    let session = cursor.long()?;
+    let session_id = cursor.long()?;
     let password = cursor.buffer()?;
     let read_only = cursor.byte()?;
-    cursor.end()?;
+    cursor.expect_end()?;
     let password = <[u8; 16]>::try_from(password).ok();
     let password = password.filter(|_| version == 0 && read_only == 0);
-    let password = password.ok_or_else(|| Failure::Deviation("odd connect response".into()))?;
-    demand!(timeout > 0 && session != 0, "the session was refused");
-    Ok((session, password))
+    let password = password.ok_or_else(|| BenchError::Validation("odd connect response".into()))?;
+    ensure!(timeout > 0 && session_id != 0, "the session was refused");
+    Ok((session_id, password))
 }
 
 #[cfg(test)]
@@ -347,12 +347,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connect_request_has_the_documented_size() {
+    fn connect_request_has_documented_size() {
         assert_eq!(connect(30_000).len(), 4 + 45);
     }
 
     #[test]
-    fn a_patched_request_keeps_everything_but_its_xid() {
+    fn put_request_changes_only_xid() {
         let template = get_data("/a", true);
         let mut out = Vec::new();
         put_request(&mut out, &template, 7);
@@ -360,15 +360,15 @@ mod tests {
     }
 
     #[test]
-    fn digits_are_ten_with_leading_zeroes() {
-        let mut place = *b"xxxxxxxxxx";
-        put_digits(&mut place, 1_234);
-        assert_eq!(&place, b"0000001234");
+    fn put_digits_zero_pads_to_ten_digits() {
+        let mut dest = *b"xxxxxxxxxx";
+        put_digits(&mut dest, 1_234);
+        assert_eq!(&dest, b"0000001234");
     }
 
     #[test]
-    fn a_short_reply_is_a_deviation_not_a_panic() {
+    fn truncated_reply_returns_error_without_panicking() {
         let mut cursor = Cursor::new(&[0, 0, 0, 9, 1]);
-        assert!(matches!(cursor.buffer(), Err(Failure::Deviation(_))));
+        assert!(matches!(cursor.buffer(), Err(BenchError::Validation(_))));
     }
 }

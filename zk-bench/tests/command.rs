@@ -27,9 +27,9 @@ fn node_count(addr: &str) -> u64 {
     line.unwrap().trim().parse().unwrap()
 }
 
-struct Null(Child, String);
+struct NullServer(Child, String);
 
-impl Null {
+impl NullServer {
     fn start() -> Self {
         let mut child = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
             .arg("null")
@@ -44,7 +44,7 @@ impl Null {
     }
 }
 
-impl Drop for Null {
+impl Drop for NullServer {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -52,13 +52,13 @@ impl Drop for Null {
 }
 
 #[test]
-fn every_workload_finds_the_embedded_server_faultless_and_leaves_nothing_behind() {
+fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let json = dir.path().join("figures.json");
+    let json_path = dir.path().join("figures.json");
     let server = runtime.block_on(ZkServer::builder().start()).unwrap();
     let addr = server.addr().unwrap().to_string();
     let before = node_count(&addr);
@@ -76,16 +76,16 @@ fn every_workload_finds_the_embedded_server_faultless_and_leaves_nothing_behind(
         "--warm",
         "0.05",
         "--json",
-        json.to_str().unwrap(),
+        json_path.to_str().unwrap(),
     ]);
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let figures: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(&json).unwrap()).unwrap();
-    let results = figures["results"].as_array().unwrap();
+    let report: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&json_path).unwrap()).unwrap();
+    let results = report["results"].as_array().unwrap();
     assert_eq!(results.len(), names.split(',').count());
     for result in results {
         assert!(
@@ -102,8 +102,8 @@ fn every_workload_finds_the_embedded_server_faultless_and_leaves_nothing_behind(
 }
 
 #[test]
-fn a_server_whose_versions_do_not_rise_gets_no_figures() {
-    let null = Null::start();
+fn run_fails_without_results_when_versions_do_not_increase() {
+    let null = NullServer::start();
     let output = zk_bench(&[
         "run",
         "--connect",
@@ -114,16 +114,16 @@ fn a_server_whose_versions_do_not_rise_gets_no_figures() {
         "0.1",
     ]);
     assert_eq!(output.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        said.contains("deviates") && said.contains("version"),
-        "{said}"
+        stderr.contains("deviates") && stderr.contains("version"),
+        "{stderr}"
     );
     assert!(output.stdout.is_empty(), "no table for a wrong server");
 }
 
 #[test]
-fn an_unknown_workload_is_refused_by_name() {
+fn unknown_workload_error_names_workload() {
     let output = zk_bench(&["run", "--connect", "127.0.0.1:1", "--workload", "get-9x9"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("get-9x9"));
@@ -131,7 +131,7 @@ fn an_unknown_workload_is_refused_by_name() {
 
 #[test]
 #[ignore = "slow: measures for several seconds"]
-fn our_client_is_found_and_measured_in_a_program_of_its_own() {
+fn client_command_finds_and_runs_zk_client_probe() {
     let dir = tempfile::tempdir().unwrap();
     let output = zk_bench(&[
         "client",
@@ -155,7 +155,7 @@ fn our_client_is_found_and_measured_in_a_program_of_its_own() {
 
 #[test]
 #[ignore = "slow: measures for several seconds"]
-fn contenders_of_our_recipes_answer_each_line_with_figures() {
+fn recipes_command_prints_one_result_per_input_line() {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -168,37 +168,40 @@ fn contenders_of_our_recipes_answer_each_line_with_figures() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut loads = child.stdin.take().unwrap();
-    writeln!(loads, "{addr} /locks/a mutex 3 20 1000").unwrap();
-    writeln!(loads, "{addr} /locks/b semaphore:2 3 20 1000").unwrap();
-    writeln!(loads, "{addr} /leaders/a latch 3 20 1000").unwrap();
-    writeln!(loads, "{addr} /leaders/b latch:dies 3 20 1000").unwrap();
-    writeln!(loads, "{addr} /jobs/a put:50 2 0 0").unwrap();
-    writeln!(loads, "{addr} /jobs/b take:100 3 0 0").unwrap();
-    drop(loads);
+    let mut stdin = child.stdin.take().unwrap();
+    writeln!(stdin, "{addr} /locks/a mutex 3 20 1000").unwrap();
+    writeln!(stdin, "{addr} /locks/b semaphore:2 3 20 1000").unwrap();
+    writeln!(stdin, "{addr} /leaders/a latch 3 20 1000").unwrap();
+    writeln!(stdin, "{addr} /leaders/b latch:dies 3 20 1000").unwrap();
+    writeln!(stdin, "{addr} /jobs/a put:50 2 0 0").unwrap();
+    writeln!(stdin, "{addr} /jobs/b take:100 3 0 0").unwrap();
+    drop(stdin);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
-    let figures: Vec<serde_json::Value> = String::from_utf8(output.stdout)
+    let results: Vec<serde_json::Value> = String::from_utf8(output.stdout)
         .unwrap()
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    assert_eq!(figures.len(), 6);
+    assert_eq!(results.len(), 6);
     assert!(
-        figures
+        results
             .iter()
-            .all(|one| one["rate"].as_f64().unwrap() > 0.0)
+            .all(|result| result["rate"].as_f64().unwrap() > 0.0)
     );
-    for at in [0, 2, 3] {
-        assert!(figures[at]["p50_us"].as_f64().unwrap() > 0.0, "{figures:?}");
+    for index in [0, 2, 3] {
+        assert!(
+            results[index]["p50_us"].as_f64().unwrap() > 0.0,
+            "{results:?}"
+        );
     }
     // Several leases at a time hand nothing over.
-    assert!(figures[1]["p50_us"].is_null());
+    assert!(results[1]["p50_us"].is_null());
     runtime.block_on(server.stop());
 }
 
 #[test]
-fn without_java_the_comparison_of_locks_says_what_to_install() {
+fn locks_command_without_java_names_package_to_install() {
     let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
         .arg("locks")
         .env_remove("JAVA_HOME")
@@ -206,6 +209,9 @@ fn without_java_the_comparison_of_locks_says_what_to_install() {
         .output()
         .unwrap();
     assert_eq!(output.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("install `default-jdk-headless`"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.contains("install `default-jdk-headless`"),
+        "{stderr}"
+    );
 }

@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn wildcards_match_path_segments() {
-        for (pattern, paths, others) in [
+        for (pattern, matching, non_matching) in [
             ("/", vec!["/"], vec!["/a"]),
             ("/a", vec!["/a"], vec!["/", "/ab", "/a/b"]),
             (
@@ -327,8 +327,14 @@ mod tests {
             ),
         ] {
             let schema = schema(pattern);
-            assert!(paths.iter().all(|path| schema.matches(path)), "{pattern}");
-            assert!(!others.iter().any(|path| schema.matches(path)), "{pattern}");
+            assert!(
+                matching.iter().all(|path| schema.matches(path)),
+                "{pattern}"
+            );
+            assert!(
+                !non_matching.iter().any(|path| schema.matches(path)),
+                "{pattern}"
+            );
         }
         assert!(Schema::new("a", "a/*").is_err());
         let long = "/a".repeat(100_000);

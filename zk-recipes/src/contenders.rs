@@ -154,10 +154,10 @@ fn queue(client: &Client, path: &str, kind: RecipeKind) -> Result<Queue, Error> 
 /// The path as it was checked, and the names of the children.
 async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<String>), Error> {
     // Of any kind: the names are not looked at yet.
-    let any = queue(client, path, RecipeKind::Mutex)?;
-    let names = any.children(client).await;
-    let names = names.map_err(|error| Error::from_client(any.path(), error))?;
-    Ok((any.path, names))
+    let any_queue = queue(client, path, RecipeKind::Mutex)?;
+    let names = any_queue.children(client).await;
+    let names = names.map_err(|error| Error::from_client(any_queue.path(), error))?;
+    Ok((any_queue.path, names))
 }
 
 /// Those who have a lease of a semaphore, and then those who want one.

@@ -276,8 +276,8 @@ impl Error {
         Self::new(path.as_ref(), kind)
     }
 
-    pub(crate) fn from_attempt(path: impl AsRef<str>, from_attempt: AttemptError) -> Self {
-        let kind = match from_attempt {
+    pub(crate) fn from_attempt(path: impl AsRef<str>, error: AttemptError) -> Self {
+        let kind = match error {
             AttemptError::SessionEnded => ErrorKind::Lost(LossReason::SessionEnded),
             AttemptError::NodeGone => ErrorKind::Lost(LossReason::NodeDeleted),
             AttemptError::Closed => ErrorKind::Closed,

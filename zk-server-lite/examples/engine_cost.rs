@@ -23,7 +23,7 @@ use zk_server_lite::time::Time;
 
 const CONN: ConnId = ConnId(1);
 /// Requests fed before the log is asked, as a driver with a full pipeline does.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -55,7 +55,7 @@ fn create(path: &str) -> Bytes {
 /// Ten creates of siblings.
 fn multi(first: usize) -> Bytes {
     let paths: Vec<String> = (first..first + 10)
-        .map(|at| format!("/group-000000/{at:010}"))
+        .map(|index| format!("/group-000000/{index:010}"))
         .collect();
     let creates = paths.iter().map(|path| create_request(path));
     let request = MultiRequest {
@@ -64,7 +64,7 @@ fn multi(first: usize) -> Bytes {
     frame(OpCode::MULTI, &request)
 }
 
-fn settle(engine: &mut Engine) {
+fn drain(engine: &mut Engine) {
     let mut appends = Vec::new();
     engine.take_appends(&mut appends);
     if let Some(last) = appends.last() {
@@ -80,28 +80,28 @@ fn settle(engine: &mut Engine) {
 /// What is measured: requests in, transactions taken and said to be safe, replies out.
 #[inline(never)]
 fn drive(engine: &mut Engine, frames: &[Bytes]) {
-    for batch in frames.chunks(BATCH) {
+    for batch in frames.chunks(BATCH_SIZE) {
         for frame in batch {
             while !engine.handle_frame(CONN, frame, Time::default(), 0) {
-                settle(engine);
+                drain(engine);
             }
         }
-        settle(engine);
+        drain(engine);
     }
 }
 
 /// Which workloads to run, and how many requests of each.
-struct Plan {
-    only: Option<String>,
+struct Workloads {
+    filter: Option<String>,
     requests: usize,
 }
 
-impl Plan {
-    fn run(&self, engine: &mut Engine, name: &str, frame: impl FnMut(usize) -> Bytes) {
-        if self.only.as_ref().is_some_and(|only| only != name) {
+impl Workloads {
+    fn run(&self, engine: &mut Engine, name: &str, make_frame: impl FnMut(usize) -> Bytes) {
+        if self.filter.as_ref().is_some_and(|filter| filter != name) {
             return;
         }
-        let frames: Vec<Bytes> = (0..self.requests).map(frame).collect();
+        let frames: Vec<Bytes> = (0..self.requests).map(make_frame).collect();
         let start = Instant::now();
         drive(engine, &frames);
         let seconds = start.elapsed().as_secs_f64();
@@ -115,10 +115,10 @@ impl Plan {
 
 fn main() {
     let mut args = std::env::args().skip(1);
-    let nodes: usize = args.next().map_or(1_000_000, |text| text.parse().unwrap());
-    let plan = Plan {
-        only: args.next(),
-        requests: args.next().map_or(100_000, |text| text.parse().unwrap()),
+    let nodes: usize = args.next().map_or(1_000_000, |arg| arg.parse().unwrap());
+    let workloads = Workloads {
+        filter: args.next(),
+        requests: args.next().map_or(100_000, |arg| arg.parse().unwrap()),
     };
     let mut engine = Engine::new(
         EngineConfig::default(),
@@ -133,7 +133,7 @@ fn main() {
     }
     .encode(&mut connect);
     assert!(engine.handle_frame(CONN, &connect.freeze(), Time::default(), 0));
-    settle(&mut engine);
+    drain(&mut engine);
 
     let before = resident_bytes();
     let start = Instant::now();
@@ -143,35 +143,35 @@ fn main() {
         for node in 0..1000.min(nodes - group * 1000) {
             let path = format!("/group-{group:06}/node-{node:06}");
             assert!(engine.handle_frame(CONN, &create(&path), Time::default(), 0));
-            if node % BATCH == BATCH - 1 {
-                settle(&mut engine);
+            if node % BATCH_SIZE == BATCH_SIZE - 1 {
+                drain(&mut engine);
             }
         }
-        settle(&mut engine);
+        drain(&mut engine);
     }
     let seconds = start.elapsed().as_secs_f64();
     let count = engine.tree().node_count();
-    let grown = resident_bytes().saturating_sub(before);
+    let growth = resident_bytes().saturating_sub(before);
     println!(
         "{count} nodes in {seconds:.2} s: {} B resident each, {:.0} creates/s with the making of the requests",
-        grown / count as u64,
+        growth / count as u64,
         count as f64 / seconds
     );
 
-    let pick = |at: usize| {
-        let node = at.wrapping_mul(7919) % nodes;
+    let pick_path = |index: usize| {
+        let node = index.wrapping_mul(7919) % nodes;
         format!("/group-{:06}/node-{:06}", node / 1000, node % 1000)
     };
-    plan.run(&mut engine, "get", |at| {
-        let path = pick(at);
+    workloads.run(&mut engine, "get", |index| {
+        let path = pick_path(index);
         let request = PathWatchRequest {
             path: path.as_str().into(),
             watch: false,
         };
         frame(OpCode::GET_DATA, &request)
     });
-    plan.run(&mut engine, "set", |at| {
-        let path = pick(at);
+    workloads.run(&mut engine, "set", |index| {
+        let path = pick_path(index);
         let request = SetDataRequest {
             path: path.as_str().into(),
             data: Some(Bytes::from_static(&[1; 1024])),
@@ -179,11 +179,11 @@ fn main() {
         };
         frame(OpCode::SET_DATA, &request)
     });
-    plan.run(&mut engine, "create", |at| {
-        create(&format!("/group-000001/more-{at:06}"))
+    workloads.run(&mut engine, "create", |index| {
+        create(&format!("/group-000001/more-{index:06}"))
     });
-    plan.run(&mut engine, "taken", |_| {
+    workloads.run(&mut engine, "taken", |_| {
         create("/group-000001/node-000001")
     });
-    plan.run(&mut engine, "multi", |at| multi(at * 10));
+    workloads.run(&mut engine, "multi", |index| multi(index * 10));
 }

@@ -18,14 +18,14 @@ use zk_proto::{Acl, OpCode, Xid};
 use zk_server_lite::ZkEnsemble;
 
 /// Nodes that are created in one transaction.
-const AT_ONCE: usize = 1000;
+const NODES_PER_MULTI: usize = 1000;
 
-type Failed = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 struct Client(TcpStream);
 
 impl Client {
-    fn connect(addr: SocketAddr) -> Result<Self, Failed> {
+    fn connect(addr: SocketAddr) -> Result<Self, BoxError> {
         let stream = TcpStream::connect(addr)?;
         stream.set_nodelay(true)?;
         let mut client = Self(stream);
@@ -34,12 +34,12 @@ impl Client {
             passwd: Bytes::from_static(&[0; 16]).into(),
             ..ConnectRequest::default()
         };
-        client.ask(|out| request.encode(out))?;
+        client.round_trip(|out| request.encode(out))?;
         Ok(client)
     }
 
     /// Sends a frame, and waits for its answer.
-    fn ask(&mut self, body: impl FnOnce(&mut BytesMut)) -> Result<(), Failed> {
+    fn round_trip(&mut self, body: impl FnOnce(&mut BytesMut)) -> Result<(), BoxError> {
         let mut out = BytesMut::new();
         let mark = begin_frame(&mut out);
         body(&mut out);
@@ -47,20 +47,20 @@ impl Client {
         self.0.write_all(&out)?;
         let mut length = [0; 4];
         self.0.read_exact(&mut length)?;
-        let mut answer = vec![0; usize::try_from(u32::from_be_bytes(length))?];
-        self.0.read_exact(&mut answer)?;
+        let mut reply = vec![0; usize::try_from(u32::from_be_bytes(length))?];
+        self.0.read_exact(&mut reply)?;
         Ok(())
     }
 
-    fn call(&mut self, op: OpCode, body: &impl Encode) -> Result<(), Failed> {
-        self.ask(|out| {
+    fn call(&mut self, op: OpCode, body: &impl Encode) -> Result<(), BoxError> {
+        self.round_trip(|out| {
             RequestHeader { xid: Xid(1), op }.encode(out);
             body.encode(out);
         })
     }
 }
 
-fn fill(addr: SocketAddr, nodes: usize) -> Result<(), Failed> {
+fn populate(addr: SocketAddr, nodes: usize) -> Result<(), BoxError> {
     let mut client = Client::connect(addr)?;
     let create = |path: String| {
         MultiOp::Create(CreateRequest {
@@ -70,8 +70,8 @@ fn fill(addr: SocketAddr, nodes: usize) -> Result<(), Failed> {
             flags: 0,
         })
     };
-    for group in 0..nodes / AT_ONCE {
-        let children = (1..AT_ONCE).map(|number| create(format!("/{group}/{number}")));
+    for group in 0..nodes / NODES_PER_MULTI {
+        let children = (1..NODES_PER_MULTI).map(|number| create(format!("/{group}/{number}")));
         let ops = std::iter::once(create(format!("/{group}"))).chain(children);
         let multi = MultiRequest { ops: ops.collect() };
         client.call(OpCode::MULTI, &multi)?;
@@ -80,38 +80,38 @@ fn fill(addr: SocketAddr, nodes: usize) -> Result<(), Failed> {
 }
 
 /// Reads again and again until told to stop. Returns how many reads there were, and the longest wait for one.
-fn read(addr: SocketAddr, stop: &AtomicBool) -> Result<(usize, Duration), Failed> {
+fn read_until_stopped(addr: SocketAddr, stop: &AtomicBool) -> Result<(usize, Duration), BoxError> {
     let mut client = Client::connect(addr)?;
-    let (mut count, mut longest) = (0, Duration::ZERO);
+    let (mut count, mut max_latency) = (0, Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let start = Instant::now();
         let request = PathWatchRequest {
             path: "/0".into(),
             watch: false,
         };
         client.call(OpCode::GET_DATA, &request)?;
-        longest = longest.max(begun.elapsed());
+        max_latency = max_latency.max(start.elapsed());
         count += 1;
         std::thread::park_timeout(Duration::from_micros(200));
     }
-    Ok((count, longest))
+    Ok((count, max_latency))
 }
 
-fn address(ensemble: &ZkEnsemble, member: usize) -> Result<SocketAddr, Failed> {
+fn member_addr(ensemble: &ZkEnsemble, member: usize) -> Result<SocketAddr, BoxError> {
     let member = ensemble.member(member).ok_or("it runs")?;
     Ok(member.addr().ok_or("it has a port")?)
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Failed> {
-    let nodes = std::env::args().nth(1).map(|text| text.parse());
+async fn main() -> Result<(), BoxError> {
+    let nodes = std::env::args().nth(1).map(|arg| arg.parse());
     let nodes = nodes.transpose()?.unwrap_or(1_000_000);
     let builder = ZkEnsemble::builder().tick_time(Duration::from_secs(2));
     let builder = builder.configure(|config| config.snap_count = 500);
     let mut ensemble = builder.start().await?;
     let leader = ensemble.wait_for_leader().await;
-    let addr = address(&ensemble, leader)?;
-    tokio::task::spawn_blocking(move || fill(addr, nodes)).await??;
+    let addr = member_addr(&ensemble, leader)?;
+    tokio::task::spawn_blocking(move || populate(addr, nodes)).await??;
     // Who was started again has the beginning in a snapshot, and can give it to others in an image only.
     for member in 0..3 {
         ensemble.kill(member).await;
@@ -119,26 +119,26 @@ async fn main() -> Result<(), Failed> {
         ensemble.wait_until_serving().await;
     }
     let leader = ensemble.wait_for_leader().await;
-    let addr = address(&ensemble, leader)?;
-    for what in ["nothing else", "a member is given everything"] {
+    let addr = member_addr(&ensemble, leader)?;
+    for scenario in ["nothing else", "a member is given everything"] {
         let stop = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stop);
-        let reader = tokio::task::spawn_blocking(move || read(addr, &told));
+        let reader_stop = Arc::clone(&stop);
+        let reader = tokio::task::spawn_blocking(move || read_until_stopped(addr, &reader_stop));
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let begun = Instant::now();
-        if what == "nothing else" {
+        let start = Instant::now();
+        if scenario == "nothing else" {
             tokio::time::sleep(Duration::from_secs(3)).await;
         } else {
-            let other = (leader + 1) % 3;
-            ensemble.wipe(other).await?;
-            ensemble.restart(other).await?;
+            let follower = (leader + 1) % 3;
+            ensemble.wipe(follower).await?;
+            ensemble.restart(follower).await?;
             ensemble.wait_until_serving().await;
         }
-        let took = begun.elapsed();
+        let elapsed = start.elapsed();
         stop.store(true, Ordering::Relaxed);
-        let (count, longest) = reader.await??;
+        let (count, max_latency) = reader.await??;
         println!(
-            "{nodes} nodes, {what}, {took:.1?}: {count} reads, the longest wait {longest:.1?}"
+            "{nodes} nodes, {scenario}, {elapsed:.1?}: {count} reads, the longest wait {max_latency:.1?}"
         );
     }
     if ensemble.leader() != Some(leader) {

@@ -19,13 +19,13 @@ use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
 use zk_server_lite::time::Time;
 
 /// An engine, and the durations of its calls.
-struct Clocked {
+struct TimedEngine {
     engine: Engine,
     now: Time,
-    calls: Vec<Duration>,
+    durations: Vec<Duration>,
 }
 
-impl Clocked {
+impl TimedEngine {
     fn new() -> Self {
         let config = EngineConfig {
             min_session_timeout: 1000,
@@ -35,14 +35,14 @@ impl Clocked {
         Self {
             engine: Engine::new(config, Database::empty(false), Time::default()),
             now: Time::default(),
-            calls: Vec::new(),
+            durations: Vec::new(),
         }
     }
 
-    fn call<T>(&mut self, call: impl FnOnce(&mut Engine, Time) -> T) -> T {
-        let begun = Instant::now();
-        let result = call(&mut self.engine, self.now);
-        self.calls.push(begun.elapsed());
+    fn timed<T>(&mut self, timed: impl FnOnce(&mut Engine, Time) -> T) -> T {
+        let start = Instant::now();
+        let result = timed(&mut self.engine, self.now);
+        self.durations.push(start.elapsed());
         result
     }
 
@@ -51,34 +51,37 @@ impl Clocked {
         RequestHeader { xid: Xid(1), op }.encode(&mut frame);
         body.encode(&mut frame);
         let frame = frame.freeze();
-        assert!(self.call(|engine, now| engine.handle_frame(ConnId(conn), &frame, now, 0)));
+        assert!(self.timed(|engine, now| engine.handle_frame(ConnId(conn), &frame, now, 0)));
     }
 
     fn connect(&mut self, conn: u64, timeout: i32) {
-        let mut hello = BytesMut::new();
+        let mut handshake = BytesMut::new();
         ConnectRequest {
             timeout,
             ..ConnectRequest::default()
         }
-        .encode(&mut hello);
+        .encode(&mut handshake);
         self.engine
             .attach(ConnId(conn), [127, 0, 0, 1].into(), self.now);
-        let hello = hello.freeze();
-        assert!(self.engine.handle_frame(ConnId(conn), &hello, self.now, 0));
-        self.finish();
+        let handshake = handshake.freeze();
+        assert!(
+            self.engine
+                .handle_frame(ConnId(conn), &handshake, self.now, 0)
+        );
+        self.drain();
     }
 
     /// Everything that follows, as a server in memory does it.
-    fn finish(&mut self) {
+    fn drain(&mut self) {
         let mut appends = Vec::new();
         loop {
             self.engine.take_appends(&mut appends);
             if let Some(last) = appends.last() {
                 let zxid = last.zxid;
-                self.call(|engine, now| engine.on_persisted(zxid, now));
+                self.timed(|engine, now| engine.on_persisted(zxid, now));
                 appends.clear();
             } else if self.engine.has_pending() {
-                self.call(|engine, now| engine.run_pending(now, 0));
+                self.timed(|engine, now| engine.run_pending(now, 0));
             } else {
                 break;
             }
@@ -93,17 +96,17 @@ impl Clocked {
     }
 
     /// Measures what is done from here on.
-    fn measure(&mut self, what: &str, work: impl FnOnce(&mut Self)) {
-        self.calls.clear();
+    fn measure(&mut self, label: &str, work: impl FnOnce(&mut Self)) {
+        self.durations.clear();
         work(self);
-        self.finish();
-        self.calls.sort_unstable();
-        let total: Duration = self.calls.iter().sum();
-        let count = self.calls.len();
+        self.drain();
+        self.durations.sort_unstable();
+        let total: Duration = self.durations.iter().sum();
+        let count = self.durations.len();
         println!(
-            "{what:<58} {total:>10.1?} in {count:>6} calls, median {:>8.1?}, longest {:>8.1?}",
-            self.calls[count / 2],
-            self.calls[count - 1]
+            "{label:<58} {total:>10.1?} in {count:>6} calls, median {:>8.1?}, longest {:>8.1?}",
+            self.durations[count / 2],
+            self.durations[count - 1]
         );
     }
 }
@@ -117,7 +120,7 @@ fn create(path: &str, flags: i32) -> CreateRequest<'_> {
     }
 }
 
-fn read(path: &str) -> PathWatchRequest<'_> {
+fn watch_request(path: &str) -> PathWatchRequest<'_> {
     PathWatchRequest {
         path: path.into(),
         watch: true,
@@ -125,31 +128,33 @@ fn read(path: &str) -> PathWatchRequest<'_> {
 }
 
 fn main() {
-    let mut server = Clocked::new();
+    let mut server = TimedEngine::new();
     for number in 1..=15_000 {
         server.connect(number, 10_000);
-        let paths: Vec<_> = (0..10).map(|at| format!("/{number:06}-{at}")).collect();
+        let paths: Vec<_> = (0..10)
+            .map(|index| format!("/{number:06}-{index}"))
+            .collect();
         let ops = paths.iter().map(|path| MultiOp::Create(create(path, 1)));
         let request = MultiRequest { ops: ops.collect() };
         server.request(number, OpCode::MULTI, &request);
-        server.finish();
+        server.drain();
     }
     server.measure(
         "15,000 sessions with 10 ephemeral nodes each expire",
         |server| {
             server.now = server.engine.next_deadline().unwrap();
-            server.call(|engine, now| engine.tick(now, 0));
+            server.timed(|engine, now| engine.tick(now, 0));
         },
     );
 
-    let mut server = Clocked::new();
+    let mut server = TimedEngine::new();
     server.connect(1, 1 << 30);
     server.request(1, OpCode::CREATE, &create("/a", 0));
-    server.finish();
+    server.drain();
     for number in 2..=50_001 {
         server.connect(number, 1 << 30);
-        server.request(number, OpCode::GET_DATA, &read("/a"));
-        server.finish();
+        server.request(number, OpCode::GET_DATA, &watch_request("/a"));
+        server.drain();
     }
     server.measure("a node changes that 50,000 clients watch", |server| {
         let set = SetDataRequest {
@@ -160,7 +165,7 @@ fn main() {
         server.request(1, OpCode::SET_DATA, &set);
     });
 
-    let paths: Vec<_> = (0..1_000_000).map(|at| format!("/{at:07}")).collect();
+    let paths: Vec<_> = (0..1_000_000).map(|index| format!("/{index:07}")).collect();
     server.measure("a million watches, set again 50,000 at a time", |server| {
         for paths in paths.chunks(50_000) {
             let paths = paths.iter().map(|path| path.as_str().into());
@@ -170,11 +175,11 @@ fn main() {
                 ..SetWatches2::default()
             };
             server.request(1, OpCode::SET_WATCHES2, &request);
-            server.finish();
+            server.drain();
         }
     });
     server.measure("their connection ends", |server| {
-        server.call(|engine, _| engine.detach(ConnId(1)));
+        server.timed(|engine, _| engine.detach(ConnId(1)));
     });
 
     server.connect(1 << 20, 1 << 30);
@@ -182,17 +187,17 @@ fn main() {
         for number in 0..4_000_000 {
             let path = format!("/{number:07}");
             server.request(1 << 20, OpCode::CREATE, &create(&path, 0));
-            server.finish();
+            server.drain();
         }
     });
 
     println!("\nWhat is never cut:");
     server.measure("their names are listed", |server| {
-        server.request(1 << 20, OpCode::GET_CHILDREN, &read("/"));
+        server.request(1 << 20, OpCode::GET_CHILDREN, &watch_request("/"));
     });
-    let mut server = Clocked::new();
+    let mut server = TimedEngine::new();
     server.connect(1, 1 << 30);
-    let paths: Vec<_> = (0..1_000_000).map(|at| format!("/{at:06}")).collect();
+    let paths: Vec<_> = (0..1_000_000).map(|index| format!("/{index:06}")).collect();
     server.measure(
         "a million ephemeral nodes are made, 4000 in a transaction",
         |server| {
@@ -200,12 +205,12 @@ fn main() {
                 let ops = paths.iter().map(|path| MultiOp::Create(create(path, 1)));
                 let request = MultiRequest { ops: ops.collect() };
                 server.request(1, OpCode::MULTI, &request);
-                server.finish();
+                server.drain();
             }
         },
     );
     server.measure("their session ends", |server| {
         let session = server.engine.sessions().next().unwrap().0;
-        server.call(|engine, now| engine.expire_session(session, 0, now));
+        server.timed(|engine, now| engine.expire_session(session, 0, now));
     });
 }

@@ -14,15 +14,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build()?;
     let mut times = Vec::new();
     for _ in 0..50 {
-        let begun = Instant::now();
+        let start = Instant::now();
         let server = runtime.block_on(ZkServer::start())?;
         let address = server.addr().ok_or("no port")?;
         let mut stream = TcpStream::connect(address)?;
         stream.write_all(b"ruok")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        times.push(begun.elapsed());
-        assert_eq!(answer, "imok");
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply)?;
+        times.push(start.elapsed());
+        assert_eq!(reply, "imok");
         runtime.block_on(server.stop());
     }
     times.sort_unstable();

@@ -86,8 +86,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             SnapshotWriter::create(Arc::clone(&disk), dir.snap_dir(), Zxid(0), compression)?;
         writer.write_sessions_and_acls(&[], &[])?;
         let mut out = BytesMut::new();
-        for at in 0..nodes {
-            let path = format!("/bench/node-{at:010}");
+        for index in 0..nodes {
+            let path = format!("/bench/node-{index:010}");
             NodeEntry {
                 path: path.as_str().into(),
                 data: Some(data.clone()),
@@ -141,28 +141,32 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         LogOptions::default(),
     )?;
     let mut zxid = 0;
-    for group in [1, 64, 256] {
-        let rounds = if group == 1 { 2000 } else { nodes / group / 2 };
+    for batch_size in [1, 64, 256] {
+        let rounds = if batch_size == 1 {
+            2000
+        } else {
+            nodes / batch_size / 2
+        };
         let mut times = Vec::new();
         let start = Instant::now();
         for _ in 0..rounds {
-            let payloads: Vec<_> = (1..=group)
-                .map(|at| (Zxid(zxid + at), create(zxid + at, &data)))
+            let payloads: Vec<_> = (1..=batch_size)
+                .map(|index| (Zxid(zxid + index), create(zxid + index, &data)))
                 .collect();
-            zxid += group;
-            let begun = Instant::now();
+            zxid += batch_size;
+            let batch_start = Instant::now();
             log.append(payloads.iter().map(|(zxid, payload)| (*zxid, &payload[..])))?;
             log.fsync()?;
-            times.push(begun.elapsed());
+            times.push(batch_start.elapsed());
         }
         let total = start.elapsed();
         times.sort_unstable();
         println!(
-            "log: groups of {group}: p50 {:?}, p99 {:?}, max {:?}; {:.0} transactions/s",
+            "log: groups of {batch_size}: p50 {:?}, p99 {:?}, max {:?}; {:.0} transactions/s",
             times[times.len() / 2],
             times[times.len() * 99 / 100],
             times[times.len() - 1],
-            (rounds * group) as f64 / total.as_secs_f64()
+            (rounds * batch_size) as f64 / total.as_secs_f64()
         );
     }
     log.close()?;

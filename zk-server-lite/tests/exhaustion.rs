@@ -16,34 +16,34 @@ use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, PathRequest, Path
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::{ServerConfig, Whitelist, ZkServer};
 
-fn one_at_a_time() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+fn serialize_tests() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn start(change: impl FnOnce(&mut ServerConfig)) -> ZkServer {
+fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime
-        .block_on(ZkServer::builder().configure(change).start())
+        .block_on(ZkServer::builder().configure(configure).start())
         .unwrap()
 }
 
 /// How long a session may be silent while others keep the machine busy, in milliseconds.
-const SILENT: i32 = 300_000;
+const LONG_SESSION_TIMEOUT_MS: i32 = 300_000;
 
-fn long_sessions(config: &mut ServerConfig) {
-    config.max_session_timeout = Some(SILENT);
+fn allow_long_sessions(config: &mut ServerConfig) {
+    config.max_session_timeout = Some(LONG_SESSION_TIMEOUT_MS);
 }
 
 /// A session that must notice nothing.
-fn is_served(witness: &mut RawConnection) {
-    let made = witness.create("/witness", b"fine", 1);
-    assert!([ErrorCode::OK, ErrorCode::NODE_EXISTS].contains(&made));
-    assert_eq!(witness.set("/witness", b"fine"), ErrorCode::OK);
-    assert_eq!(witness.get("/witness").as_deref(), Some(&b"fine"[..]));
+fn assert_served(bystander: &mut RawConnection) {
+    let code = bystander.create("/witness", b"fine", 1);
+    assert!([ErrorCode::OK, ErrorCode::NODE_EXISTS].contains(&code));
+    assert_eq!(bystander.set("/witness", b"fine"), ErrorCode::OK);
+    assert_eq!(bystander.get("/witness").as_deref(), Some(&b"fine"[..]));
 }
 
 fn resident_bytes() -> u64 {
@@ -59,21 +59,21 @@ fn resident_bytes() -> u64 {
     kib * 1024
 }
 
-fn descriptors() -> usize {
+fn open_fd_count() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
 fn mntr(address: SocketAddr, key: &str) -> u64 {
     let text = four_letter(address, "mntr").unwrap();
-    let start = format!("zk_{key}\t");
-    let value = text.lines().find_map(|line| line.strip_prefix(&start));
+    let prefix = format!("zk_{key}\t");
+    let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
     value.expect(key).parse().unwrap()
 }
 
 /// A connection from one of the loopback's many addresses.
-fn connect_from(last: u8, to: SocketAddr) -> TcpStream {
+fn connect_from(last_octet: u8, to: SocketAddr) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    let from = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, last)), 0);
+    let from = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet)), 0);
     socket.bind(&from.into()).unwrap();
     socket.connect(&to.into()).unwrap();
     socket.into()
@@ -88,30 +88,30 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn fs_m9_500_silent_slow_and_half_open_connections_cost_their_limits_only() {
-    let _turn = one_at_a_time();
+fn fs_m9_500_idle_slow_and_half_open_connections_use_bounded_resources() {
+    let _guard = serialize_tests();
     let server = start(|config| {
         config.sessionless_timeout = Duration::from_secs(4);
         config.max_client_cnxns = 100;
         config.max_cnxns = 300;
     });
     let address = server.addr().unwrap();
-    let (mut witness, _) = RawConnection::session(address, 10_000).unwrap();
-    is_served(&mut witness);
-    let (memory, open) = (resident_bytes(), descriptors());
-    let begun = Instant::now();
+    let (mut bystander, _) = RawConnection::session(address, 10_000).unwrap();
+    assert_served(&mut bystander);
+    let (baseline_memory, baseline_fds) = (resident_bytes(), open_fd_count());
+    let started_at = Instant::now();
     // 50 too many of one address, then 151 too many in all.
     let counts = [(2, 150), (3, 100), (4, 100), (5, 100), (6, 50)];
     let mut flood: Vec<_> = counts
         .iter()
-        .flat_map(|(last, count)| (0..*count).map(|_| connect_from(*last, address)))
+        .flat_map(|(last_octet, count)| (0..*count).map(|_| connect_from(*last_octet, address)))
         .collect();
     assert_eq!(flood.len(), 500);
     wait_until("those above the limits are turned away", || {
-        is_served(&mut witness);
-        closed_of(&mut flood) == 201
+        assert_served(&mut bystander);
+        count_closed(&mut flood) == 201
     });
-    assert_eq!(descriptors(), open + 500 + 299);
+    assert_eq!(open_fd_count(), baseline_fds + 500 + 299);
     for (number, stream) in flood.iter_mut().enumerate() {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         match number % 3 {
@@ -123,17 +123,20 @@ fn fs_m9_500_silent_slow_and_half_open_connections_cost_their_limits_only() {
             _ => drop(stream.shutdown(std::net::Shutdown::Write)),
         }
     }
-    let grown = resident_bytes().saturating_sub(memory);
+    let growth = resident_bytes().saturating_sub(baseline_memory);
     println!(
         "299 connections without a session: {} bytes each",
-        grown / 299
+        growth / 299
     );
-    assert!(grown < 299 * 32 * 1024, "{grown} bytes for 299 connections");
+    assert!(
+        growth < 299 * 32 * 1024,
+        "{growth} bytes for 299 connections"
+    );
     // Slow: a byte now and then moves no deadline, and does not make the 45 of a handshake.
     let mut sent = 0;
     while sent < 15 {
-        is_served(&mut witness);
-        if begun.elapsed() > Duration::from_millis(200) * sent {
+        assert_served(&mut bystander);
+        if started_at.elapsed() > Duration::from_millis(200) * sent {
             sent += 1;
             for stream in flood.iter_mut().skip(1).step_by(3) {
                 let _ = stream.write_all(&[0]);
@@ -142,17 +145,19 @@ fn fs_m9_500_silent_slow_and_half_open_connections_cost_their_limits_only() {
     }
     assert!(flood.iter_mut().all(is_closed));
     drop(flood);
-    wait_until("every descriptor is given back", || descriptors() <= open);
+    wait_until("every descriptor is given back", || {
+        open_fd_count() <= baseline_fds
+    });
     assert_eq!(mntr(address, "connection_rejected"), 201);
     // Those that closed their sending side were seen off at once.
-    let in_time = (0..100).chain(150..349).filter(|number| number % 3 != 2);
+    let timed_out = (0..100).chain(150..349).filter(|number| number % 3 != 2);
     let expired = mntr(address, "sessionless_connections_expired");
-    assert_eq!(expired, in_time.count() as u64);
-    is_served(&mut witness);
+    assert_eq!(expired, timed_out.count() as u64);
+    assert_served(&mut bystander);
 }
 
 /// How many of these the server has closed.
-fn closed_of(flood: &mut [TcpStream]) -> usize {
+fn count_closed(flood: &mut [TcpStream]) -> usize {
     let mut closed = 0;
     for stream in flood {
         stream.set_nonblocking(true).unwrap();
@@ -163,7 +168,7 @@ fn closed_of(flood: &mut [TcpStream]) -> usize {
 }
 
 /// Registers watches of nodes that are not there, a thousand requests at a time.
-fn watch_all(client: &mut RawConnection, count: usize) {
+fn set_watches(client: &mut RawConnection, count: usize) {
     for from in (0..count).step_by(1000) {
         let mut frames = bytes::BytesMut::new();
         for number in from..from + 1000 {
@@ -183,66 +188,75 @@ fn watch_all(client: &mut RawConnection, count: usize) {
 
 #[test]
 #[ignore = "slow: 100,000 watches"]
-fn fs_m10_100_000_watches_of_one_connection_cost_what_is_documented_and_go_with_it() {
+fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
     const COUNT: usize = 100_000;
-    let _turn = one_at_a_time();
-    let server = start(long_sessions);
+    let _guard = serialize_tests();
+    let server = start(allow_long_sessions);
     let address = server.addr().unwrap();
-    let (mut witness, _) = RawConnection::session(address, SILENT).unwrap();
-    let (mut one, _) = RawConnection::session(address, SILENT).unwrap();
-    let (mut other, _) = RawConnection::session(address, SILENT).unwrap();
+    let (mut bystander, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
+    let (mut client_a, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
+    let (mut client_b, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
     let before = resident_bytes();
-    watch_all(&mut one, COUNT);
-    let first = resident_bytes();
+    set_watches(&mut client_a, COUNT);
+    let after_first = resident_bytes();
     assert_eq!(mntr(address, "watch_count"), COUNT as u64);
-    watch_all(&mut other, COUNT);
-    let second = resident_bytes();
+    set_watches(&mut client_b, COUNT);
+    let after_second = resident_bytes();
     // Twice is once.
-    watch_all(&mut one, COUNT);
+    set_watches(&mut client_a, COUNT);
     assert_eq!(mntr(address, "watch_count"), 2 * COUNT as u64);
-    let each = |more: u64, less: u64| more.saturating_sub(less) / COUNT as u64;
-    let (alone, shared) = (each(first, before), each(second, first));
-    println!("bytes a watch: {alone} alone on its path, {shared} beside another's");
-    assert!(alone < 400 && shared < 300, "{alone} {shared}");
-    is_served(&mut witness);
+    let per_watch =
+        |rss_after: u64, rss_before: u64| rss_after.saturating_sub(rss_before) / COUNT as u64;
+    let (first_watch_bytes, second_watch_bytes) = (
+        per_watch(after_first, before),
+        per_watch(after_second, after_first),
+    );
+    println!(
+        "bytes a watch: {first_watch_bytes} alone on its path, {second_watch_bytes} beside another's"
+    );
+    assert!(
+        first_watch_bytes < 400 && second_watch_bytes < 300,
+        "{first_watch_bytes} {second_watch_bytes}"
+    );
+    assert_served(&mut bystander);
     // One event each, and then none.
-    assert_eq!(witness.create("/app", b"", 0), ErrorCode::OK);
-    assert_eq!(witness.create("/app/config", b"", 0), ErrorCode::OK);
+    assert_eq!(bystander.create("/app", b"", 0), ErrorCode::OK);
+    assert_eq!(bystander.create("/app/config", b"", 0), ErrorCode::OK);
     let path = "/app/config/item-000007";
-    assert_eq!(witness.create(path, b"", 0), ErrorCode::OK);
-    for client in [&mut one, &mut other] {
+    assert_eq!(bystander.create(path, b"", 0), ErrorCode::OK);
+    for client in [&mut client_a, &mut client_b] {
         assert_eq!(client.reply().unwrap().header.xid.0, -1);
         client.ping();
     }
     assert_eq!(mntr(address, "watch_count"), 2 * (COUNT as u64 - 1));
-    drop((one, other));
+    drop((client_a, client_b));
     wait_until("they go with their connections", || {
         mntr(address, "watch_count") == 0
     });
-    is_served(&mut witness);
+    assert_served(&mut bystander);
 }
 
 #[test]
-fn fs_m11_a_flood_of_split_unlisted_and_trailed_words_is_cheap_and_closed() {
-    let _turn = one_at_a_time();
+fn fs_m11_four_letter_word_flood_leaks_no_memory_or_descriptors() {
+    let _guard = serialize_tests();
     let server = start(|config| {
         config.four_letter_words = Whitelist::Only(vec!["ruok".to_owned(), "srvr".to_owned()]);
         config.sessionless_timeout = Duration::from_secs(2);
     });
     let address = server.addr().unwrap();
-    let (mut witness, _) = RawConnection::session(address, 10_000).unwrap();
-    is_served(&mut witness);
-    let (memory, open) = (resident_bytes(), descriptors());
+    let (mut bystander, _) = RawConnection::session(address, 10_000).unwrap();
+    assert_served(&mut bystander);
+    let (baseline_memory, baseline_fds) = (resident_bytes(), open_fd_count());
     std::thread::scope(|scope| {
         for seed in 0..4 {
             scope.spawn(move || {
-                let mut random = fastrand::Rng::with_seed(seed);
+                let mut rng = fastrand::Rng::with_seed(seed);
                 for number in 0..250 {
-                    let asked = ["ruok", "srvr", "mntr", "wchc", "dump"][number % 5];
+                    let command = ["ruok", "srvr", "mntr", "wchc", "dump"][number % 5];
                     let mut raw = RawConnection::open(address).unwrap();
-                    let cut = random.usize(1..4);
-                    raw.send_bytes(&asked.as_bytes()[..cut]).unwrap();
-                    raw.send_bytes(&asked.as_bytes()[cut..]).unwrap();
+                    let split = rng.usize(1..4);
+                    raw.send_bytes(&command.as_bytes()[..split]).unwrap();
+                    raw.send_bytes(&command.as_bytes()[split..]).unwrap();
                     if number % 7 == 0 {
                         // Behind a word comes nothing that counts. It may cost the answer, as with Java.
                         let _ = raw.stream.write_all(&vec![b'x'; 5000]);
@@ -251,13 +265,13 @@ fn fs_m11_a_flood_of_split_unlisted_and_trailed_words_is_cheap_and_closed() {
                     }
                     let mut text = String::new();
                     raw.stream.read_to_string(&mut text).unwrap();
-                    match asked {
+                    match command {
                         "ruok" => assert_eq!(text, "imok"),
                         "srvr" => assert!(text.starts_with("Zookeeper version: "), "{text}"),
                         _ => assert_eq!(
                             text,
                             format!(
-                                "{asked} is not executed because it is not in the whitelist.\n"
+                                "{command} is not executed because it is not in the whitelist.\n"
                             )
                         ),
                     }
@@ -265,11 +279,11 @@ fn fs_m11_a_flood_of_split_unlisted_and_trailed_words_is_cheap_and_closed() {
             });
         }
         for _ in 1..100 {
-            is_served(&mut witness);
+            assert_served(&mut bystander);
         }
     });
     // Words that never end, and answers that nobody reads.
-    let mut left: Vec<_> = (0..200)
+    let mut lingering: Vec<_> = (0..200)
         .map(|number| {
             let mut raw = RawConnection::open(address).unwrap();
             raw.send_bytes(if number % 2 == 0 { b"ru" } else { b"srvr" })
@@ -277,17 +291,19 @@ fn fs_m11_a_flood_of_split_unlisted_and_trailed_words_is_cheap_and_closed() {
             raw
         })
         .collect();
-    is_served(&mut witness);
-    left.iter_mut().for_each(RawConnection::expect_closed);
-    drop(left);
-    wait_until("every descriptor is given back", || descriptors() <= open);
-    let grown = resident_bytes().saturating_sub(memory);
-    println!("1200 words: {grown} bytes");
-    assert!(grown < 16 << 20, "{grown} bytes");
+    assert_served(&mut bystander);
+    lingering.iter_mut().for_each(RawConnection::expect_closed);
+    drop(lingering);
+    wait_until("every descriptor is given back", || {
+        open_fd_count() <= baseline_fds
+    });
+    let growth = resident_bytes().saturating_sub(baseline_memory);
+    println!("1200 words: {growth} bytes");
+    assert!(growth < 16 << 20, "{growth} bytes");
 }
 
 /// A million takes a minute without optimisation.
-const CHILDREN: usize = if cfg!(debug_assertions) {
+const CHILD_COUNT: usize = if cfg!(debug_assertions) {
     100_000
 } else {
     1_000_000
@@ -295,17 +311,17 @@ const CHILDREN: usize = if cfg!(debug_assertions) {
 
 #[test]
 #[ignore = "slow: 100,000 nodes"]
-fn fs_m15_a_listing_of_very_many_children_is_whole_and_others_are_served() {
-    let _turn = one_at_a_time();
-    let server = start(long_sessions);
+fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
+    let _guard = serialize_tests();
+    let server = start(allow_long_sessions);
     let address = server.addr().unwrap();
-    let (mut client, _) = RawConnection::session(address, SILENT).unwrap();
-    let (mut witness, _) = RawConnection::session(address, SILENT).unwrap();
+    let (mut client, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
+    let (mut bystander, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
     assert_eq!(client.create("/many", b"", 0), ErrorCode::OK);
     let before = resident_bytes();
-    let begun = Instant::now();
-    let mut tenths = Vec::new();
-    for from in (0..CHILDREN).step_by(1000) {
+    let started_at = Instant::now();
+    let mut checkpoints = Vec::new();
+    for from in (0..CHILD_COUNT).step_by(1000) {
         let paths: Vec<_> = (from..from + 1000)
             .map(|number| format!("/many/child-{number:08}"))
             .collect();
@@ -317,47 +333,47 @@ fn fs_m15_a_listing_of_very_many_children_is_whole_and_others_are_served() {
             client.call(OpCode::MULTI, &multi).unwrap().header.err,
             ErrorCode::OK
         );
-        if (from + 1000) % (CHILDREN / 10) == 0 {
-            tenths.push(begun.elapsed());
+        if (from + 1000) % (CHILD_COUNT / 10) == 0 {
+            checkpoints.push(started_at.elapsed());
         }
     }
-    let grown = resident_bytes().saturating_sub(before);
+    let growth = resident_bytes().saturating_sub(before);
     println!(
-        "{CHILDREN} children: {} bytes each, tenths made after {tenths:?}",
-        grown / CHILDREN as u64
+        "{CHILD_COUNT} children: {} bytes each, tenths made after {checkpoints:?}",
+        growth / CHILD_COUNT as u64
     );
     let list = PathWatchRequest {
         path: "/many".into(),
         watch: false,
     };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     client.send(OpCode::GET_CHILDREN, &list).unwrap();
-    is_served(&mut witness);
+    assert_served(&mut bystander);
     let reply = client.reply().unwrap();
     println!(
         "listed in {:?}, {} bytes",
-        begun.elapsed(),
+        started_at.elapsed(),
         reply.body.len()
     );
     assert_eq!(reply.header.err, ErrorCode::OK);
     let mut reader = Reader::new(&reply.body, "children");
     let count = reader.int("count").unwrap();
-    assert_eq!(count as usize, CHILDREN);
-    let name = "child-00000000".len();
-    assert_eq!(reply.body.len(), 4 + CHILDREN * (4 + name));
+    assert_eq!(count as usize, CHILD_COUNT);
+    let name_len = "child-00000000".len();
+    assert_eq!(reply.body.len(), 4 + CHILD_COUNT * (4 + name_len));
     // The count alone costs nothing.
     let path = PathRequest {
         path: "/many".into(),
     };
-    let counted = client.call(OpCode::GET_ALL_CHILDREN_NUMBER, &path).unwrap();
-    assert_eq!(counted.body[..], (CHILDREN as i32).to_be_bytes());
-    is_served(&mut witness);
+    let count_reply = client.call(OpCode::GET_ALL_CHILDREN_NUMBER, &path).unwrap();
+    assert_eq!(count_reply.body[..], (CHILD_COUNT as i32).to_be_bytes());
+    assert_served(&mut bystander);
 }
 
 /// Sessions that nobody keeps alive, with ten ephemeral nodes each. A hundred are made together, so that the log forces their
 /// transactions together.
-fn leave_sessions(address: SocketAddr, sessions: usize) {
-    let hello = raw::frame(&ConnectRequest {
+fn abandon_sessions(address: SocketAddr, sessions: usize) {
+    let handshake = raw::frame(&ConnectRequest {
         timeout: 4000,
         ..ConnectRequest::default()
     });
@@ -367,12 +383,12 @@ fn leave_sessions(address: SocketAddr, sessions: usize) {
             .collect();
         clients
             .iter_mut()
-            .for_each(|raw| raw.send_bytes(&hello).unwrap());
+            .for_each(|raw| raw.send_bytes(&handshake).unwrap());
         for client in &mut clients {
-            let answer = client.receive(WAIT_TIMEOUT);
+            let response = client.receive(WAIT_TIMEOUT);
             assert!(
-                matches!(answer, Received::Frame(_)),
-                "no session: {answer:?}"
+                matches!(response, Received::Frame(_)),
+                "no session: {response:?}"
             );
         }
         for (number, client) in clients.iter_mut().enumerate() {
@@ -394,9 +410,9 @@ fn leave_sessions(address: SocketAddr, sessions: usize) {
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn thousands_of_sessions_that_expire_together_let_others_be_served_in_between() {
+fn mass_session_expiry_does_not_block_other_clients() {
     const SESSIONS: usize = 3000;
-    let _turn = one_at_a_time();
+    let _guard = serialize_tests();
     let directory = tempfile::tempdir().unwrap();
     for data_dir in [None, Some(directory.path().to_owned())] {
         let server = start(|config| {
@@ -404,24 +420,24 @@ fn thousands_of_sessions_that_expire_together_let_others_be_served_in_between() 
             config.tick_ms = 1000;
         });
         let address = server.addr().unwrap();
-        leave_sessions(address, SESSIONS);
-        let (mut witness, _) = RawConnection::session(address, 30_000).unwrap();
+        abandon_sessions(address, SESSIONS);
+        let (mut bystander, _) = RawConnection::session(address, 30_000).unwrap();
         let path = PathWatchRequest {
             path: "/".into(),
             watch: false,
         };
         // Each reply shows how many transactions were applied before it: all at once would show at most one number more.
-        let mut shown = std::collections::BTreeSet::new();
+        let mut seen_zxids = std::collections::BTreeSet::new();
         wait_until("all but one expire", || {
             for _ in 0..100 {
-                let reply = witness.call(OpCode::EXISTS, &path).unwrap();
+                let reply = bystander.call(OpCode::EXISTS, &path).unwrap();
                 assert_eq!(reply.header.err, ErrorCode::OK);
-                shown.insert(reply.header.zxid);
+                seen_zxids.insert(reply.header.zxid);
             }
             server.sessions().len() == 1
         });
-        println!("served at {} moments of the expiry", shown.len());
-        assert!(shown.len() > 20, "{shown:?}");
+        println!("served at {} moments of the expiry", seen_zxids.len());
+        assert!(seen_zxids.len() > 20, "{seen_zxids:?}");
         assert_eq!(mntr(address, "ephemerals_count"), 0);
     }
 }

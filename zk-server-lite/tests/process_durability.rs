@@ -21,8 +21,10 @@ use zk_server_lite::ZkServer;
 const BINARY: &str = env!("CARGO_BIN_EXE_zk-server");
 
 /// Returns a server with these extra `zoo.cfg` lines, and the command that runs it.
-fn prepare(dir: &Path, more: &str) -> (Server, Command) {
-    let options = Options::empty().set("tickTime", 500).with_lines(more);
+fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
+    let options = Options::empty()
+        .set("tickTime", 500)
+        .with_lines(extra_config);
     let server = Server::new(&options, dir).unwrap();
     let command = server.command(&Program::Ours(BINARY.into())).unwrap();
     (server, command)
@@ -43,57 +45,57 @@ fn launch(server: &mut Server, command: Command) -> SocketAddr {
     addr.unwrap()
 }
 
-fn start(dir: &Path, more: &str) -> Server {
-    let (mut server, command) = prepare(dir, more);
+fn start(dir: &Path, extra_config: &str) -> Server {
+    let (mut server, command) = prepare(dir, extra_config);
     assert_eq!(launch(&mut server, command), server.addr());
     server
 }
 
 /// Starts a server on a disk that can lose what was not fsynced.
-fn start_on(disk: &LossyDisk, dir: &Path, more: &str) -> Server {
-    let (mut server, mut command) = prepare(dir, more);
+fn start_on_lossy_disk(disk: &LossyDisk, dir: &Path, extra_config: &str) -> Server {
+    let (mut server, mut command) = prepare(dir, extra_config);
     disk.attach(&mut command).unwrap();
     launch(&mut server, command);
     server
 }
 
 /// Creates nodes, many at a time, until told to stop; says how many were acknowledged for sure.
-fn create_until_cut(address: SocketAddr, kill: impl FnOnce()) -> i32 {
-    const WINDOW: i32 = 64;
+fn create_until_disconnect(address: SocketAddr, kill: impl FnOnce()) -> i32 {
+    const MAX_IN_FLIGHT: i32 = 64;
     let (mut client, _) = RawConnection::session(address, 10_000).unwrap();
     let mut kill = Some(kill);
-    let (mut asked, mut answered) = (0, 0);
+    let (mut sent, mut acked) = (0, 0);
     loop {
-        while asked < answered + WINDOW {
-            let path = format!("/n{asked}");
-            let frame = raw::request(Xid(asked), OpCode::CREATE, &create(&path, &[b'x'; 200], 0));
+        while sent < acked + MAX_IN_FLIGHT {
+            let path = format!("/n{sent}");
+            let frame = raw::request(Xid(sent), OpCode::CREATE, &create(&path, &[b'x'; 200], 0));
             if std::io::Write::write_all(&mut client.stream, &frame).is_err() {
-                return answered;
+                return acked;
             }
-            asked += 1;
+            sent += 1;
         }
-        if answered == 1000
+        if acked == 1000
             && let Some(kill) = kill.take()
         {
             kill();
         }
         let Some(Reply { header, .. }) = client.reply() else {
-            return answered;
+            return acked;
         };
-        assert_eq!((header.xid.0, header.err), (answered, ErrorCode::OK));
-        answered += 1;
+        assert_eq!((header.xid.0, header.err), (acked, ErrorCode::OK));
+        acked += 1;
     }
 }
 
 #[test]
-fn fs_d1_nothing_acknowledged_is_lost_by_sigkill() {
+fn fs_d1_acknowledged_writes_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = 0;
     for round in 0..3 {
         let data = tempfile::tempdir_in(dir.path()).unwrap();
         let mut process = start(data.path(), "snapCount=400\n");
         let address = process.addr();
-        acknowledged += create_until_cut(address, || process.kill());
+        acknowledged += create_until_disconnect(address, || process.kill());
         drop(process);
         let process = start(data.path(), "");
         let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -106,16 +108,16 @@ fn fs_d1_nothing_acknowledged_is_lost_by_sigkill() {
 }
 
 /// Lets a server be killed while it writes, and cuts its power then. Returns how many of the acknowledged writes are lost.
-fn lost_by_a_cut(dir: &Path, more: &str, loss: Loss) -> usize {
+fn count_lost_after_power_loss(dir: &Path, extra_config: &str, loss: Loss) -> usize {
     let disk = LossyDisk::new(&dir.join("data"), &dir.join("notes"));
     let disk = disk.unwrap();
-    let mut process = start_on(&disk, dir, more);
+    let mut process = start_on_lossy_disk(&disk, dir, extra_config);
     let address = process.addr();
-    let acknowledged = create_until_cut(address, || process.kill());
+    let acknowledged = create_until_disconnect(address, || process.kill());
     assert!(acknowledged >= 1000);
     drop(process);
     disk.power_loss(loss).unwrap();
-    let process = start_on(&disk, dir, more);
+    let process = start_on_lossy_disk(&disk, dir, extra_config);
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());
     lost.count()
@@ -123,10 +125,11 @@ fn lost_by_a_cut(dir: &Path, more: &str, loss: Loss) -> usize {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn fs_d1_nothing_acknowledged_is_lost_by_a_power_cut() {
+fn fs_d1_acknowledged_writes_survive_power_loss() {
     for loss in [Loss::All, Loss::Some(1), Loss::Some(2), Loss::Some(3)] {
         let dir = tempfile::tempdir().unwrap();
-        let lost = lost_by_a_cut(dir.path(), "snapCount=400\npreAllocSize=64\n", loss);
+        let lost =
+            count_lost_after_power_loss(dir.path(), "snapCount=400\npreAllocSize=64\n", loss);
         assert_eq!(lost, 0, "{loss:?}");
     }
 }
@@ -134,32 +137,32 @@ fn fs_d1_nothing_acknowledged_is_lost_by_a_power_cut() {
 /// Which shows, too, that the test above can fail.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn a_power_cut_takes_what_was_not_forced() {
+fn power_loss_loses_writes_when_force_sync_is_disabled() {
     let dir = tempfile::tempdir().unwrap();
-    let lost = lost_by_a_cut(dir.path(), "forceSync=no\n", Loss::All);
+    let lost = count_lost_after_power_loss(dir.path(), "forceSync=no\n", Loss::All);
     assert!(lost >= 1000, "{lost}");
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn fs_d8_a_full_disk_ends_the_server_and_loses_nothing_acknowledged() {
+fn fs_d8_full_disk_stops_server_without_losing_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let disk = LossyDisk::new(&dir.path().join("data"), &dir.path().join("notes"));
     let disk = disk.unwrap();
-    let mut process = start_on(&disk, dir.path(), "preAllocSize=64\n");
-    let acknowledged = create_until_cut(process.addr(), || disk.set_full(true).unwrap());
+    let mut process = start_on_lossy_disk(&disk, dir.path(), "preAllocSize=64\n");
+    let acknowledged = create_until_disconnect(process.addr(), || disk.set_full(true).unwrap());
     assert_eq!(process.wait().code(), Some(1));
     let log = process.log();
     assert!(log.contains("No space left on device"), "{log}");
     disk.set_full(false).unwrap();
-    let process = start_on(&disk, dir.path(), "");
+    let process = start_on_lossy_disk(&disk, dir.path(), "");
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());
     assert_eq!(lost.count(), 0);
 }
 
 #[test]
-fn sigterm_ends_it_cleanly_and_everything_is_there_again() {
+fn sigterm_exits_cleanly_and_preserves_data_and_sessions() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = start(dir.path(), "");
     let (mut client, session) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -182,28 +185,28 @@ fn sigterm_ends_it_cleanly_and_everything_is_there_again() {
 }
 
 #[test]
-fn unforced_writes_and_a_log_directory_of_its_own_survive_a_clean_end() {
+fn unsynced_writes_in_separate_log_dir_survive_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("logs");
-    let more = format!("forceSync=no\ndataLogDir={}\n", logs.display());
-    let mut process = start(dir.path(), &more);
+    let extra_config = format!("forceSync=no\ndataLogDir={}\n", logs.display());
+    let mut process = start(dir.path(), &extra_config);
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     for n in 0..50 {
         assert_eq!(client.create(&format!("/n{n}"), b"x", 0), ErrorCode::OK);
     }
     process.signal(Signal::SIGTERM);
     assert_eq!(process.wait().code(), Some(0));
-    let has = |folder: &Path, start: &str| {
-        let mut entries = std::fs::read_dir(folder.join("version-2")).unwrap();
+    let has_file = |root: &Path, prefix: &str| {
+        let mut entries = std::fs::read_dir(root.join("version-2")).unwrap();
         entries.any(|entry| {
             let name = entry.unwrap().file_name();
-            name.to_string_lossy().starts_with(start)
+            name.to_string_lossy().starts_with(prefix)
         })
     };
-    assert!(has(&logs, "log.") && !has(&logs, "snapshot."));
+    assert!(has_file(&logs, "log.") && !has_file(&logs, "snapshot."));
     let data = dir.path().join("data");
-    assert!(has(&data, "snapshot.") && !has(&data, "log."));
-    let process = start(dir.path(), &more);
+    assert!(has_file(&data, "snapshot.") && !has_file(&data, "log."));
+    let process = start(dir.path(), &extra_config);
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     for n in 0..50 {
         assert_eq!(client.get(&format!("/n{n}")).as_deref(), Some(&b"x"[..]));
@@ -211,7 +214,7 @@ fn unforced_writes_and_a_log_directory_of_its_own_survive_a_clean_end() {
 }
 
 #[test]
-fn fs_k2_a_stop_longer_than_the_session_timeout_ends_no_session_whose_pings_wait() {
+fn fs_k2_long_process_pause_does_not_expire_session_with_queued_pings() {
     let dir = tempfile::tempdir().unwrap();
     let process = start(dir.path(), "");
     let (mut client, _) = RawConnection::session(process.addr(), 1000).unwrap();
@@ -219,18 +222,18 @@ fn fs_k2_a_stop_longer_than_the_session_timeout_ends_no_session_whose_pings_wait
     let (mut other, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     process.pause();
     // The stop is what is tested; it has to last longer than the timeout and two ticks.
-    let patience = client.stream.read_timeout().unwrap();
+    let original_timeout = client.stream.read_timeout().unwrap();
     let interval = std::time::Duration::from_millis(300);
     client.stream.set_read_timeout(Some(interval)).unwrap();
     // Length, xid -2, operation 11.
     let ping = [0, 0, 0, 8, 0xff, 0xff, 0xff, 0xfe, 0, 0, 0, 11];
-    let until = std::time::Instant::now() + std::time::Duration::from_millis(3000);
-    while std::time::Instant::now() < until {
+    let deadline = std::time::Instant::now() + std::time::Duration::from_millis(3000);
+    while std::time::Instant::now() < deadline {
         std::io::Write::write_all(&mut client.stream, &ping).unwrap();
-        let silent = client.stream.peek(&mut [0]);
-        assert!(silent.is_err(), "a stopped process answers nothing");
+        let peeked = client.stream.peek(&mut [0]);
+        assert!(peeked.is_err(), "a stopped process answers nothing");
     }
-    client.stream.set_read_timeout(patience).unwrap();
+    client.stream.set_read_timeout(original_timeout).unwrap();
     process.resume();
     let reply = client.reply().expect("the waiting ping is answered");
     assert_eq!(reply.header.xid.0, -2);
@@ -238,15 +241,15 @@ fn fs_k2_a_stop_longer_than_the_session_timeout_ends_no_session_whose_pings_wait
 }
 
 #[test]
-fn a_directory_written_by_java_is_served_and_continued() {
+fn server_loads_and_appends_to_apache_data_dir() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
     for sample in ["standalone-plain", "torn-cut"] {
         let dir = tempfile::tempdir().unwrap();
-        let to = dir.path().join("data/version-2");
-        std::fs::create_dir_all(&to).unwrap();
+        let target = dir.path().join("data/version-2");
+        std::fs::create_dir_all(&target).unwrap();
         for entry in std::fs::read_dir(samples.join(sample).join("version-2")).unwrap() {
             let entry = entry.unwrap();
-            std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+            std::fs::copy(entry.path(), target.join(entry.file_name())).unwrap();
         }
         let mut process = start(dir.path(), "");
         let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -262,7 +265,7 @@ fn a_directory_written_by_java_is_served_and_continued() {
 }
 
 #[test]
-fn fs_d12_a_second_process_on_one_directory_is_refused() {
+fn fs_d12_second_process_on_same_data_dir_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let first = start(dir.path(), "");
     let (mut client, _) = RawConnection::session(first.addr(), 10_000).unwrap();
@@ -274,12 +277,12 @@ fn fs_d12_a_second_process_on_one_directory_is_refused() {
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_with_its_line() {
+fn invalid_config_exits_with_status_2_and_reports_line_number() {
     let dir = tempfile::tempdir().unwrap();
-    let run = |more: &str| {
+    let run = |extra_config: &str| {
         let (file, data) = (dir.path().join("zoo.cfg"), dir.path().display());
         let text = format!(
-            "tickTime=500\ndataDir={data}\nclientPort=0\nclientPortAddress=127.0.0.1\n{more}"
+            "tickTime=500\ndataDir={data}\nclientPort=0\nclientPortAddress=127.0.0.1\n{extra_config}"
         );
         std::fs::write(&file, text).unwrap();
         Command::new(BINARY).arg(file).output().unwrap()
@@ -298,7 +301,7 @@ fn a_wrong_configuration_is_refused_with_its_line() {
 
 /// What the official container image writes, with its data directory named as people do by hand.
 #[test]
-fn a_containers_configuration_starts_a_standalone_server_on_the_port_of_its_server_line() {
+fn docker_config_starts_standalone_server_on_port_from_server_line() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("data")).unwrap();
     std::fs::write(dir.path().join("data/myid"), "1\n").unwrap();
@@ -313,9 +316,9 @@ fn a_containers_configuration_starts_a_standalone_server_on_the_port_of_its_serv
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let log = server.log();
     // A link may lead to the directory for temporary files.
-    let real = dir.path().canonicalize().unwrap();
+    let canonical = dir.path().canonicalize().unwrap();
     for name in ["data", "datalog"] {
-        let absolute = real.join(name).display().to_string();
+        let absolute = canonical.join(name).display().to_string();
         assert!(log.contains(&absolute), "{absolute}: {log}");
     }
     assert!(
@@ -325,8 +328,8 @@ fn a_containers_configuration_starts_a_standalone_server_on_the_port_of_its_serv
 }
 
 /// Starts a server from a shell that first sets resource limits.
-fn start_limited(dir: &Path, limits: &str, more: &str) -> Server {
-    let (mut server, command) = prepare(dir, more);
+fn start_with_ulimit(dir: &Path, limits: &str, extra_config: &str) -> Server {
+    let (mut server, command) = prepare(dir, extra_config);
     let mut shell = Command::new("sh");
     shell
         .args(["-c", &format!("{limits} && exec \"$0\" \"$1\"")])
@@ -337,65 +340,65 @@ fn start_limited(dir: &Path, limits: &str, more: &str) -> Server {
 }
 
 /// Lets connections be many and do nothing.
-const CROWD: &str = "maxClientCnxns=0\nnio.sessionlessCnxnTimeout=100000\n";
+const ALLOW_IDLE_CONNECTIONS: &str = "maxClientCnxns=0\nnio.sessionlessCnxnTimeout=100000\n";
 
 /// Writes until a snapshot was begun and the log has gone on in another file.
-fn write_past_a_log_roll(client: &mut RawConnection, dir: &Path) {
-    let logs = || {
+fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
+    let log_count = || {
         let entries = std::fs::read_dir(dir.join("data/version-2")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name());
         names
             .filter(|name| name.to_string_lossy().starts_with("log."))
             .count()
     };
-    let before = logs();
+    let before = log_count();
     wait_until("the log goes on in another file", || {
         for _ in 0..50 {
             assert_eq!(client.set("/a", b"x"), ErrorCode::OK);
         }
-        logs() > before
+        log_count() > before
     });
 }
 
 #[test]
-fn connections_leave_the_log_its_descriptors_and_those_above_wait_for_their_turn() {
+fn connections_queue_instead_of_using_descriptors_reserved_for_log() {
     let dir = tempfile::tempdir().unwrap();
     // Both limits: there is nothing to raise.
-    let mut process = start_limited(
+    let mut process = start_with_ulimit(
         dir.path(),
         "ulimit -n 200",
-        &format!("{CROWD}snapCount=100\n"),
+        &format!("{ALLOW_IDLE_CONNECTIONS}snapCount=100\n"),
     );
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
-    let mut crowd: Vec<_> = (0..260)
+    let mut idle_conns: Vec<_> = (0..260)
         .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
     wait_until("the reserve is reached, and the log says so", || {
         let text = process.log();
         text.contains("no connection is accepted until one ends") && text.contains("limit=200")
     });
-    write_past_a_log_roll(&mut client, dir.path());
+    write_until_log_rolls(&mut client, dir.path());
     assert!(process.exit_status().is_none());
     // Who waited is served when others are gone.
-    let mut last = crowd.pop().unwrap();
-    crowd.truncate(80);
+    let mut last = idle_conns.pop().unwrap();
+    idle_conns.truncate(80);
     assert!(
         last.attach(10_000, zk_proto::SessionId(0), &[0; 16])
             .unwrap()
             .is_some()
     );
-    write_past_a_log_roll(&mut client, dir.path());
+    write_until_log_rolls(&mut client, dir.path());
 }
 
 #[test]
-fn the_binary_takes_all_descriptors_that_it_may_have() {
+fn server_raises_soft_open_file_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let process = start_limited(dir.path(), "ulimit -S -n 200", CROWD);
-    let mut crowd: Vec<_> = (0..260)
+    let process = start_with_ulimit(dir.path(), "ulimit -S -n 200", ALLOW_IDLE_CONNECTIONS);
+    let mut idle_conns: Vec<_> = (0..260)
         .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
-    let last = crowd.last_mut().unwrap();
+    let last = idle_conns.last_mut().unwrap();
     assert!(
         last.attach(10_000, zk_proto::SessionId(0), &[0; 16])
             .unwrap()
@@ -405,9 +408,9 @@ fn the_binary_takes_all_descriptors_that_it_may_have() {
 
 #[test]
 #[ignore = "slow: uses up a CPU time limit"]
-fn a_process_that_has_had_its_processor_time_ends_with_a_reason_and_loses_nothing() {
+fn cpu_time_limit_stops_server_with_error_and_no_data_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let mut process = start_limited(dir.path(), "ulimit -S -t 1", "");
+    let mut process = start_with_ulimit(dir.path(), "ulimit -S -t 1", "");
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let set = zk_proto::session::SetDataRequest {
@@ -443,7 +446,7 @@ fn a_process_that_has_had_its_processor_time_ends_with_a_reason_and_loses_nothin
 }
 
 #[test]
-fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
+fn disconnect_reasons_are_logged_and_rate_limited() {
     let dir = tempfile::tempdir().unwrap();
     let process = start(dir.path(), "maxClientCnxns=2\n");
     let (mut client, session) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -460,7 +463,7 @@ fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
             line.contains(&reason) && line.contains("jute.maxbuffer") && line.contains("1048576")
         })
     });
-    let _kept = [
+    let _open = [
         RawConnection::open(process.addr()).unwrap(),
         RawConnection::open(process.addr()).unwrap(),
     ];
@@ -475,10 +478,10 @@ fn the_log_says_why_a_client_was_cut_off_and_no_client_can_fill_it() {
 }
 
 #[test]
-fn a_log_that_outgrows_the_file_size_limit_ends_the_server_with_a_reason() {
+fn txn_log_exceeding_file_size_limit_stops_server_with_error() {
     let dir = tempfile::tempdir().unwrap();
     // In units of 512 bytes.
-    let mut process = start_limited(dir.path(), "ulimit -f 2000", "");
+    let mut process = start_with_ulimit(dir.path(), "ulimit -f 2000", "");
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let set = zk_proto::session::SetDataRequest {
@@ -508,29 +511,30 @@ fn a_log_that_outgrows_the_file_size_limit_ends_the_server_with_a_reason() {
 }
 
 #[test]
-fn help_says_what_there_is() {
+fn help_and_usage_error_explain_how_to_start_server() {
     let output = Command::new(BINARY).arg("--help").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.status.success() && text.contains("zoo.cfg") && text.contains("RUST_LOG"),
         "{text}"
     );
-    let mut none = Command::new(BINARY).stderr(Stdio::piped()).spawn().unwrap();
+    let mut no_args = Command::new(BINARY).stderr(Stdio::piped()).spawn().unwrap();
     let mut text = String::new();
-    none.stderr
+    no_args
+        .stderr
         .take()
         .unwrap()
         .read_to_string(&mut text)
         .unwrap();
-    assert_eq!(none.wait().unwrap().code(), Some(2));
-    for way in ["zk-server --data-dir", "zk-server zoo.cfg"] {
-        assert!(text.contains(way), "{text}");
+    assert_eq!(no_args.wait().unwrap().code(), Some(2));
+    for usage in ["zk-server --data-dir", "zk-server zoo.cfg"] {
+        assert!(text.contains(usage), "{text}");
     }
 }
 
 /// No file has to be written for a first server.
 #[test]
-fn a_directory_is_all_that_a_first_server_needs() {
+fn data_dir_option_starts_server_without_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("new");
     let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
@@ -547,17 +551,17 @@ fn a_directory_is_all_that_a_first_server_needs() {
 
 /// A process that is being started has copies of all sockets for a moment, and a listening one would keep the port busy.
 #[test]
-fn a_server_starts_again_while_the_program_starts_processes() {
+fn embedded_server_restarts_while_program_spawns_child_processes() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let mut server = runtime.block_on(ZkServer::start()).unwrap();
-    let is_over = AtomicBool::new(false);
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) {
                     assert!(Command::new("true").status().unwrap().success());
                 }
             });
@@ -565,10 +569,10 @@ fn a_server_starts_again_while_the_program_starts_processes() {
         for _ in 0..50 {
             let stopped = runtime.block_on(server.crash());
             let started = runtime.block_on(stopped.restart());
-            is_over.store(started.is_err(), Ordering::Relaxed);
+            done.store(started.is_err(), Ordering::Relaxed);
             server = started.unwrap();
         }
-        is_over.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
     });
 }
 
@@ -587,7 +591,7 @@ fn data_dir_option_binds_to_loopback_unless_bind_is_given() {
 }
 
 #[test]
-fn unenforceable_restriction_exits_with_status_2_and_names_the_line() {
+fn unenforceable_restriction_exits_with_status_2_and_reports_line() {
     let dir = tempfile::tempdir().unwrap();
     for key in ["sessionRequireClientSASLAuth", "enforce.auth.enabled"] {
         let (mut server, command) = prepare(dir.path(), &format!("{key}=true"));
@@ -605,9 +609,11 @@ fn unenforceable_restriction_exits_with_status_2_and_names_the_line() {
 }
 
 /// Starts the only member of an ensemble, logging at every level.
-fn start_member(dir: &Path, more: &str) -> Server {
+fn start_member(dir: &Path, extra_config: &str) -> Server {
     let options = Options::default().with_lines("initLimit=10\nsyncLimit=5");
-    let options = options.set("standaloneEnabled", false).with_lines(more);
+    let options = options
+        .set("standaloneEnabled", false)
+        .with_lines(extra_config);
     let cluster = testkit::process::Cluster::new(&options, dir, 1, 0);
     let mut server = cluster.unwrap().members.remove(0);
     let mut command = server.command(&Program::Ours(BINARY.into())).unwrap();
@@ -619,9 +625,9 @@ fn start_member(dir: &Path, more: &str) -> Server {
 
 #[test]
 fn member_warns_of_session_timeouts_below_two_ticks() {
-    for (more, warns) in [("", false), ("minSessionTimeout=1", true)] {
+    for (extra_config, warns) in [("", false), ("minSessionTimeout=1", true)] {
         let dir = tempfile::tempdir().unwrap();
-        let log = start_member(dir.path(), more).log();
+        let log = start_member(dir.path(), extra_config).log();
         assert_eq!(log.contains("less than two ticks"), warns, "{log}");
     }
 }
@@ -629,16 +635,16 @@ fn member_warns_of_session_timeouts_below_two_ticks() {
 #[test]
 fn member_without_session_secret_warns_of_hijacking() {
     let secret = "zkServerLite.sessionSecret=0123456789abcdef";
-    for (more, warns) in [("", true), (secret, false)] {
+    for (extra_config, warns) in [("", true), (secret, false)] {
         let dir = tempfile::tempdir().unwrap();
-        let log = start_member(dir.path(), more).log();
+        let log = start_member(dir.path(), extra_config).log();
         let is_warning = |line: &str| line.contains("WARN") && line.contains("hijack");
         assert_eq!(log.lines().any(is_warning), warns, "{log}");
     }
 }
 
 #[test]
-fn cve_2026_24308_secret_settings_reach_neither_the_log_nor_admin_replies() {
+fn cve_2026_24308_secrets_do_not_leak_into_logs_or_four_letter_words() {
     let dir = tempfile::tempdir().unwrap();
     let server = start_member(
         dir.path(),
@@ -648,8 +654,8 @@ fn cve_2026_24308_secret_settings_reach_neither_the_log_nor_admin_replies() {
          zkServerLite.sessionSecret='hunter2-hunter2-hunter2'\n\
          DigestAuthenticationProvider.superDigest=\"super:hunter2\"",
     );
-    let words = ["conf", "envi", "mntr", "stat", "cons", "dump"];
-    let replies = words.map(|word| raw::four_letter(server.addr(), word).unwrap());
+    let commands = ["conf", "envi", "mntr", "stat", "cons", "dump"];
+    let replies = commands.map(|command| raw::four_letter(server.addr(), command).unwrap());
     let log = server.log();
     assert!(log.contains("sessionSecret: the quotes are part"), "{log}");
     for text in replies.iter().chain([&log]) {
@@ -681,18 +687,18 @@ fn cve_2026_84501_auth_packets_cannot_forge_log_lines() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn mntr_reports_the_file_descriptors_of_the_process() {
+fn mntr_reports_open_and_max_file_descriptor_counts() {
     let dir = tempfile::tempdir().unwrap();
-    let server = start_limited(dir.path(), "ulimit -n 123", "4lw.commands.whitelist=mntr");
-    let figure = |key: &str| -> usize {
+    let server = start_with_ulimit(dir.path(), "ulimit -n 123", "4lw.commands.whitelist=mntr");
+    let metric = |key: &str| -> usize {
         let reply = raw::four_letter(server.addr(), "mntr").unwrap();
         let value = reply.lines().find_map(|line| line.strip_prefix(key));
         value.unwrap().trim().parse().unwrap()
     };
-    assert_eq!(figure("zk_max_file_descriptor_count"), 123);
-    let before = figure("zk_open_file_descriptor_count");
+    assert_eq!(metric("zk_max_file_descriptor_count"), 123);
+    let before = metric("zk_open_file_descriptor_count");
     let _open = [(); 20].map(|()| RawConnection::open(server.addr()).unwrap());
     wait_until("the connections are counted", || {
-        figure("zk_open_file_descriptor_count") >= before + 15
+        metric("zk_open_file_descriptor_count") >= before + 15
     });
 }

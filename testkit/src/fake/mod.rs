@@ -69,10 +69,10 @@ struct State {
 struct Connection {
     session: i64,
     out: mpsc::UnboundedSender<Option<Bytes>>,
-    data: BTreeSet<String>,
-    child: BTreeSet<String>,
-    persistent: BTreeSet<String>,
-    recursive: BTreeSet<String>,
+    data_watches: BTreeSet<String>,
+    child_watches: BTreeSet<String>,
+    persistent_watches: BTreeSet<String>,
+    recursive_watches: BTreeSet<String>,
 }
 
 /// The server. Its clones are the same server; it ends with the runtime that it was started on.
@@ -139,12 +139,8 @@ impl FakeServer {
     }
 
     /// The next request of `op` that no earlier rule takes.
-    pub fn inject_fault(&self, op: OpCode, inject_fault: Fault) {
-        self.state
-            .lock()
-            .unwrap()
-            .faults
-            .push_back((op, inject_fault));
+    pub fn inject_fault(&self, op: OpCode, fault: Fault) {
+        self.state.lock().unwrap().faults.push_back((op, fault));
     }
 
     /// Answers every request of an opcode with an error, or none again.
@@ -184,9 +180,9 @@ impl FakeServer {
     }
 
     /// Changes the tree as another client would: with events.
-    pub fn update_tree<T>(&self, update_tree: impl FnOnce(&mut Tree) -> T) -> T {
+    pub fn update_tree<T>(&self, update: impl FnOnce(&mut Tree) -> T) -> T {
         let mut state = self.state.lock().unwrap();
-        let result = update_tree(&mut state.tree);
+        let result = update(&mut state.tree);
         state.send_events();
         self.changed.notify_waiters();
         result
@@ -220,10 +216,14 @@ impl FakeServer {
     #[must_use]
     pub fn watches(&self, path: &str) -> usize {
         let state = self.state.lock().unwrap();
-        let sets = state
-            .connections
-            .values()
-            .flat_map(|c| [&c.data, &c.child, &c.persistent, &c.recursive]);
+        let sets = state.connections.values().flat_map(|c| {
+            [
+                &c.data_watches,
+                &c.child_watches,
+                &c.persistent_watches,
+                &c.recursive_watches,
+            ]
+        });
         sets.filter(|set| set.contains(path)).count()
     }
 
@@ -381,10 +381,10 @@ impl FakeServer {
         let connection = Connection {
             session,
             out: out.clone(),
-            data: BTreeSet::new(),
-            child: BTreeSet::new(),
-            persistent: BTreeSet::new(),
-            recursive: BTreeSet::new(),
+            data_watches: BTreeSet::new(),
+            child_watches: BTreeSet::new(),
+            persistent_watches: BTreeSet::new(),
+            recursive_watches: BTreeSet::new(),
         };
         state.connections.insert(id, connection);
         Some(id)
@@ -523,10 +523,10 @@ impl State {
                 };
                 match (op, &reply) {
                     (OpCode::EXISTS, _) | (OpCode::GET_DATA, Ok(_)) => {
-                        connection.data.insert(path.to_owned())
+                        connection.data_watches.insert(path.to_owned())
                     }
                     (OpCode::GET_CHILDREN | OpCode::GET_CHILDREN2, Ok(_)) => {
-                        connection.child.insert(path.to_owned())
+                        connection.child_watches.insert(path.to_owned())
                     }
                     _ => false,
                 };
@@ -554,8 +554,8 @@ impl State {
                     .ok_or(ErrorCode::SESSION_EXPIRED)?;
                 let path = add.path.or_empty().to_owned();
                 match add.mode {
-                    AddWatchMode::PERSISTENT => connection.persistent.insert(path),
-                    _ => connection.recursive.insert(path),
+                    AddWatchMode::PERSISTENT => connection.persistent_watches.insert(path),
+                    _ => connection.recursive_watches.insert(path),
                 };
                 Ok(encoded(&ErrorResponse { err: ErrorCode::OK }))
             }
@@ -566,15 +566,15 @@ impl State {
                     .ok_or(ErrorCode::SESSION_EXPIRED)?;
                 let path = watch.path.or_empty();
                 let sets = match watch.watcher_type.0 {
-                    1 => vec![&mut connection.child],
-                    2 => vec![&mut connection.data],
-                    4 => vec![&mut connection.persistent],
-                    5 => vec![&mut connection.recursive],
+                    1 => vec![&mut connection.child_watches],
+                    2 => vec![&mut connection.data_watches],
+                    4 => vec![&mut connection.persistent_watches],
+                    5 => vec![&mut connection.recursive_watches],
                     _ => vec![
-                        &mut connection.child,
-                        &mut connection.data,
-                        &mut connection.persistent,
-                        &mut connection.recursive,
+                        &mut connection.child_watches,
+                        &mut connection.data_watches,
+                        &mut connection.persistent_watches,
+                        &mut connection.recursive_watches,
                     ],
                 };
                 let mut found = false;
@@ -693,10 +693,10 @@ impl State {
                 };
                 match (event, list) {
                     (Some(event), _) => events.push((event, path)),
-                    (None, 0 | 1) => drop(connection.data.insert(path)),
-                    (None, 2) => drop(connection.child.insert(path)),
-                    (None, 3) => drop(connection.persistent.insert(path)),
-                    (None, _) => drop(connection.recursive.insert(path)),
+                    (None, 0 | 1) => drop(connection.data_watches.insert(path)),
+                    (None, 2) => drop(connection.child_watches.insert(path)),
+                    (None, 3) => drop(connection.persistent_watches.insert(path)),
+                    (None, _) => drop(connection.recursive_watches.insert(path)),
                 }
             }
         }
@@ -717,20 +717,21 @@ impl State {
                     drop(connection.out.send(Some(notification(kind, path, zxid))));
                 };
                 let recursive = connection
-                    .recursive
+                    .recursive_watches
                     .iter()
                     .any(|root| tree::is_at_or_below(&path, root));
-                let mut at_node = connection.data.remove(&path)
-                    | connection.persistent.contains(&path)
+                let mut at_node = connection.data_watches.remove(&path)
+                    | connection.persistent_watches.contains(&path)
                     | recursive;
                 if kind == EventType::NODE_DELETED {
-                    at_node |= connection.child.remove(&path);
+                    at_node |= connection.child_watches.remove(&path);
                 }
                 if at_node {
                     send(kind, &path);
                 }
                 if kind != EventType::NODE_DATA_CHANGED
-                    && (connection.child.remove(&parent) | connection.persistent.contains(&parent))
+                    && (connection.child_watches.remove(&parent)
+                        | connection.persistent_watches.contains(&parent))
                 {
                     send(EventType::NODE_CHILDREN_CHANGED, &parent);
                 }

@@ -121,7 +121,7 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
         let addrs = members.addrs();
         // Reading many nodes takes long, and what goes meanwhile is a difference: only one that was looked for late counts.
         let is_last = Instant::now() >= deadline;
-        match blocking(move || compare(&addrs)).await {
+        match blocking(move || diff_trees(&addrs)).await {
             Ok(None) => return Ok(()),
             Ok(Some(differences)) if is_last => return Err(differences),
             Ok(Some(_)) => {}
@@ -137,7 +137,7 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
 }
 
 /// What differs. An error says that a member was not read.
-fn compare(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
+fn diff_trees(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
     // All at once: so less changes meanwhile.
     let trees: Vec<_> = thread::scope(|scope| {
         let read = |addr: &SocketAddr| {

@@ -185,8 +185,8 @@ pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
             true => repairs,
             false => state.faults(&mut rng),
         };
-        let is_total = choices.len() > MEMBERS && rng.u8(..12) == 0;
-        let changes = match is_total {
+        let is_full_outage = choices.len() > MEMBERS && rng.u8(..12) == 0;
+        let changes = match is_full_outage {
             // All at once.
             true => {
                 let member_state = match rng.bool() {

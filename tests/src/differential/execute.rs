@@ -345,7 +345,7 @@ impl Executor<'_> {
             None
         };
         let request = ConnectRequest {
-            last_zxid_seen: self.resolve(client, seen),
+            last_zxid_seen: self.resolve_zxid(client, seen),
             timeout: DEFAULT_SESSION_TIMEOUT_MS,
             session_id,
             passwd: match password {
@@ -369,7 +369,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    fn resolve(&self, client: usize, seen: SeenZxid) -> Zxid {
+    fn resolve_zxid(&self, client: usize, seen: SeenZxid) -> Zxid {
         match seen {
             SeenZxid::Zero => Zxid(0),
             SeenZxid::Last => self.clients[client].last_zxid_seen,
@@ -421,7 +421,7 @@ impl Executor<'_> {
         for op in ops {
             let mut op = op.clone();
             if let Some(seen) = op.relative_zxid {
-                let zxid = self.resolve(client, seen);
+                let zxid = self.resolve_zxid(client, seen);
                 match &mut op.body {
                     Request::SetWatches(body) => body.relative_zxid = zxid,
                     Request::SetWatches2(body) => body.relative_zxid = zxid,

@@ -254,11 +254,11 @@ fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> 
 }
 
 /// Others write while a member is away, also in another epoch.
-fn fall_behind(scenario: &mut Scenario, has_next_epoch: bool) -> Result<usize, String> {
+fn fall_behind(scenario: &mut Scenario, spans_epochs: bool) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.world.crash(0, CrashMode::KeepAll);
     scenario.run_for(Duration::from_millis(20))?;
-    if has_next_epoch {
+    if spans_epochs {
         scenario.world.crash(2, CrashMode::KeepAll);
         scenario.world.start(2);
         // A few transactions are enough: each of them is a step.

@@ -94,13 +94,13 @@ impl RunningMember {
             preallocate: 0,
             ..LogOptions::default()
         };
-        let dir = MemberStoreOptions {
+        let options = MemberStoreOptions {
             data_dir: DATA_DIR.into(),
             log,
             extended_types: true,
             ..MemberStoreOptions::default()
         };
-        MemberStore::open(disk, dir)
+        MemberStore::open(disk, options)
     }
 
     /// Starts with what a disk has, whatever a crash has left there.
@@ -112,7 +112,7 @@ impl RunningMember {
         voters: &[ServerId],
         disk: Arc<dyn Disk>,
         now: Time,
-        session_start: u64,
+        session_id_seed: u64,
     ) -> Result<Self, StorageError> {
         let (store, database, recovered) = Self::open(disk)?;
         let initial_state = DiskState {
@@ -138,7 +138,7 @@ impl RunningMember {
             min_session_timeout: 1000,
             max_session_timeout: 10_000,
             server_id: u8::try_from(id.0).expect("few members"),
-            session_id_seed: session_start,
+            session_id_seed,
             extended_types: true,
             secret: Some([7; 32].into()),
             // Small enough for images in several pieces.
@@ -151,7 +151,7 @@ impl RunningMember {
         Ok(Self {
             engine: Engine::join_quorum(config, database, zab, now),
             store,
-            initial_state: initial_state,
+            initial_state,
             jobs: VecDeque::new(),
             is_writing: false,
             next_wakeup: None,

@@ -1,7 +1,7 @@
 //! Simulates an ensemble: the code of whole members, with their disks, their network and their clients, in one thread and in simulated
 //! time. Everything that happens is decided by one seed, so that a run can be repeated exactly.
 //!
-//! [`World`] is members and networks. [`clients`] work on it: together they are a `Scene`. [`checks`] says what must hold, by what members write and clients are told. A
+//! [`World`] is members and networks. [`clients`] work on it: together they are a `Scenario`. [`checks`] says what must hold, by what members write and clients are told. A
 //! [`Recorder`] hears of it, and tells it in words.
 
 pub mod bugs;

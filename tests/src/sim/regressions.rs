@@ -62,11 +62,11 @@ fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<Connec
 fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 0);
-        let former = wait_for(&mut world, "a leader", |world| world.leader());
-        let conn = connect(&mut world, former, None);
-        let old = recv_connect_response(&mut world, conn).expect("it serves");
+        let old_leader = wait_for(&mut world, "a leader", |world| world.leader());
+        let conn = connect(&mut world, old_leader, None);
+        let old_session = recv_connect_response(&mut world, conn).expect("it serves");
         world.detach(conn);
-        world.pause(former, Duration::from_millis(2200));
+        world.pause(old_leader, Duration::from_millis(2200));
         let leader = wait_for(&mut world, "another leader", |world| {
             let is_leading =
                 |member: &usize| matches!(world.role(*member), Some(zk_zab::Role::Leading(_)));
@@ -75,18 +75,21 @@ fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
                     .engine(*member)
                     .is_some_and(|engine| engine.is_serving())
             };
-            let mut others = (0..3).filter(|member| *member != former);
+            let mut others = (0..3).filter(|member| *member != old_leader);
             others.find(|member| is_leading(member) && is_serving(member))
         });
         let conn = connect(&mut world, leader, None);
-        let new = recv_connect_response(&mut world, conn).expect("it serves");
+        let new_session = recv_connect_response(&mut world, conn).expect("it serves");
         // They want to go on at the former leader, which answers when it goes on itself.
-        let conns = [&old, &new].map(|session| connect(&mut world, former, Some(session)));
+        let conns = [&old_session, &new_session]
+            .map(|session| connect(&mut world, old_leader, Some(session)));
         for conn in conns {
             if let Some(response) = recv_connect_response(&mut world, conn) {
                 let is_live = world.engine(leader).is_some_and(|engine| {
                     let mut sessions = engine.sessions();
-                    sessions.any(|(id, _)| [old.session_id, new.session_id].contains(&id))
+                    sessions.any(|(id, _)| {
+                        [old_session.session_id, new_session.session_id].contains(&id)
+                    })
                 });
                 assert!(
                     response.session_id != SessionId(0) || !is_live,

@@ -18,12 +18,12 @@ pub(super) fn format_zxid(zxid: Zxid) -> String {
 }
 
 /// What a disk has.
-pub(super) fn disk_state(disk_state: DiskState) -> String {
+pub(super) fn disk_state(state: DiskState) -> String {
     let DiskState {
         accepted_epoch: accepted,
         current_epoch: current,
         last_zxid: last,
-    } = disk_state;
+    } = state;
     format!(
         "a log up to {}, current epoch {current}, accepted epoch {accepted}",
         format_zxid(last)
@@ -68,8 +68,8 @@ fn txn_body(txn: &Txn<'_>) -> String {
         Txn::SetAcl(set) => format!("set access to {}", set.path.or_empty()),
         Txn::Check(check) => format!("check {}", check.path.or_empty()),
         Txn::Multi(txns) => {
-            let all: Vec<_> = txns.iter().map(txn_body).collect();
-            format!("all of [{}]", all.join(", "))
+            let ops: Vec<_> = txns.iter().map(txn_body).collect();
+            format!("all of [{}]", ops.join(", "))
         }
         Txn::Error(code) => format!("nothing ({code:?})"),
         other => format!("{other:?}"),
@@ -216,8 +216,8 @@ fn version_suffix(version: i32) -> String {
     }
 }
 
-fn reply_body(reply_body: &ReplyBody) -> String {
-    match reply_body {
+fn reply_body(body: &ReplyBody) -> String {
+    match body {
         ReplyBody::Empty => String::new(),
         ReplyBody::Path(path) => format!(", {path}"),
         ReplyBody::Node(stat, payload) => {
@@ -240,8 +240,8 @@ pub(super) fn request(request: &Request) -> String {
     match request {
         Request::Write(write) => write_op(write),
         Request::Multi(writes) => {
-            let all: Vec<_> = writes.iter().map(write_op).collect();
-            format!("all of [{}]", all.join(", "))
+            let ops: Vec<_> = writes.iter().map(write_op).collect();
+            format!("all of [{}]", ops.join(", "))
         }
         Request::Read(read, path, false) => format!("read {path} ({read:?})"),
         Request::Read(read, path, true) => format!("read {path} ({read:?}) and watch it"),

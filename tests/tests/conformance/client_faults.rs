@@ -17,26 +17,28 @@ use zk_client::{
 };
 
 /// The event, if it is there now.
-async fn now(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
+async fn poll_event(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
     tokio::time::timeout(Duration::ZERO, watch).await.ok()
 }
 
 #[tokio::test]
-async fn fs_c2_a_protected_create_whose_reply_is_lost_is_one_node_of_this_session() {
+async fn fs_c2_protected_create_with_lost_reply_creates_one_node() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let client = retrying(&fixture.client);
-    for then_cut in [true, false] {
+    for then_disconnect in [true, false] {
         let before = fixture.direct.get_children("/a").await.unwrap().names.len();
-        fixture.proxy.drop_next_reply(OpCode::CREATE2, then_cut);
+        fixture
+            .proxy
+            .drop_next_reply(OpCode::CREATE2, then_disconnect);
         let create = client
             .create("/a/n-", "")
             .mode(CreateMode::EphemeralSequential);
         let other = fixture.client.clone();
-        let behind = async move {
+        let next_request = async move {
             // A reply that is missing on a connection that stays is noticed by the one behind it.
             let _ = other.exists("/").await;
         };
-        let (created, ()) = tokio::join!(with_timeout(create.protected().send()), behind);
+        let (created, ()) = tokio::join!(with_timeout(create.protected().send()), next_request);
         let created = created.unwrap();
         let names = fixture.direct.get_children("/a").await.unwrap().names;
         assert_eq!(names.len(), before + 1, "{names:?}");
@@ -54,7 +56,7 @@ async fn fs_c2_a_protected_create_whose_reply_is_lost_is_one_node_of_this_sessio
 }
 
 #[tokio::test]
-async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
+async fn fs_c4_session_survives_rejection_by_lagging_server() {
     let server = Backend::real(
         Target::start_async(Options::default())
             .await
@@ -65,12 +67,12 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
     // A server alone: an ensemble that had to elect twice would be ahead.
     let kind = match Kind::from_env() {
         Kind::Ensemble | Kind::LeaderChurn => Kind::Embedded,
-        alone => alone,
+        standalone => standalone,
     };
     let scratch = TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
-    let behind = blocking(move || Target::start_in(kind, Options::default(), &directory)).await;
-    let behind = behind.unwrap();
+    let lagging = blocking(move || Target::start_in(kind, Options::default(), &directory)).await;
+    let lagging = lagging.unwrap();
     // A server of another history, of which it has seen almost nothing, is what a follower that lags looks like.
     for number in 0..50 {
         fixture
@@ -81,7 +83,7 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
     }
     let session = fixture.client.session_id();
     let mut events = subscribe_state(&fixture.client).await;
-    fixture.proxy.set_upstream(behind.addr());
+    fixture.proxy.set_upstream(lagging.addr());
     let before = fixture.proxy.accepted();
     fixture.proxy.disconnect_all();
     // It is asked, more than once, and refuses each time by closing.
@@ -103,13 +105,16 @@ async fn fs_c4_a_server_that_lags_is_passed_over_without_losing_the_session() {
 }
 
 #[tokio::test]
-async fn fs_c7_what_the_server_grants_counts() {
+async fn fs_c7_client_uses_negotiated_session_timeout() {
     let options = Options::default().set("maxSessionTimeout", "2000");
     let server = Backend::start(options).await;
     let fixture = SessionFixture::on(server, Duration::from_secs(60)).await;
     assert_eq!(fixture.client.session_timeout(), Duration::from_secs(2));
-    let trusted = fixture.client.healthy_for();
-    assert!(trusted <= Duration::from_secs(2) * 2 / 3, "{trusted:?}");
+    let healthy_for = fixture.client.healthy_for();
+    assert!(
+        healthy_for <= Duration::from_secs(2) * 2 / 3,
+        "{healthy_for:?}"
+    );
     // Silence is noticed in that time, not after two thirds of a minute.
     let mut events = subscribe_state(&fixture.client).await;
     let start = tokio::time::Instant::now();
@@ -126,16 +131,16 @@ async fn fs_c7_what_the_server_grants_counts() {
 }
 
 #[tokio::test]
-async fn fs_c9_a_watch_in_flight_is_set_once_or_not_at_all() {
+async fn fs_c9_watch_with_lost_reply_is_registered_at_most_once() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     // Set at the server, the reply lost with the connection: the server's watch is gone too.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
-    let once = fixture.client.without_retries();
-    let error = once.get_data("/a").watch().await.unwrap_err();
+    let no_retries = fixture.client.without_retries();
+    let error = no_retries.get_data("/a").watch().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     wait_connected(&fixture.client).await;
-    let no_watch = zk_client::WatcherType::Any;
-    assert!(!fixture.client.check_watches("/a", no_watch).await.unwrap());
+    let any_watch = zk_client::WatcherType::Any;
+    assert!(!fixture.client.check_watches("/a", any_watch).await.unwrap());
     // Repeated, it is one watch with one event.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
     let (_, watch) = retrying(&fixture.client)
@@ -148,25 +153,25 @@ async fn fs_c9_a_watch_in_flight_is_set_once_or_not_at_all() {
     // The next one is another: nothing of the first two is left to fire it.
     let (_, mut next) = fixture.client.get_data("/a").watch().await.unwrap();
     fixture.client.sync("/a").await.unwrap();
-    assert_eq!(now(&mut next).await, None);
+    assert_eq!(poll_event(&mut next).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fs_c10_an_event_is_there_before_anything_that_shows_its_change() {
+async fn fs_c10_watch_event_arrives_before_change_is_visible() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let mut below = fixture.client.watch("/b").recursive().await.unwrap();
+    let mut recursive = fixture.client.watch("/b").recursive().await.unwrap();
     fixture.client.create("/b", "").await.unwrap();
     assert_eq!(
-        with_timeout(below.next()).await.unwrap().kind,
+        with_timeout(recursive.next()).await.unwrap().kind,
         EventKind::Created
     );
     for round in 1..=200 {
         let (_, mut changed) = fixture.client.get_data("/a").watch().await.unwrap();
         // Another's change: whatever read shows it, the event is there before.
-        let (witness, value) = (fixture.direct.clone(), round.to_string());
-        let writing = tokio::spawn(async move { witness.set_data("/a", value).await.unwrap() });
+        let (direct, value) = (fixture.direct.clone(), round.to_string());
+        let writing = tokio::spawn(async move { direct.set_data("/a", value).await.unwrap() });
         while fixture.client.get_data("/a").await.unwrap().data != round.to_string() {}
-        let event = now(&mut changed).await.map(|event| event.kind);
+        let event = poll_event(&mut changed).await.map(|event| event.kind);
         assert_eq!(event, Some(EventKind::DataChanged), "round {round}");
         writing.await.unwrap();
         // One's own change.
@@ -175,13 +180,13 @@ async fn fs_c10_an_event_is_there_before_anything_that_shows_its_change() {
             .set_data("/b", round.to_string())
             .await
             .unwrap();
-        let event = tokio::time::timeout(Duration::ZERO, below.next()).await;
+        let event = tokio::time::timeout(Duration::ZERO, recursive.next()).await;
         assert!(event.is_ok_and(|event| event.is_some()), "round {round}");
     }
 }
 
 #[tokio::test]
-async fn fs_c11_dropped_requests_shift_no_answer() {
+async fn fs_c11_cancelled_requests_do_not_mismatch_replies() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     for number in 0..10 {
         let path = format!("/a/{number}");
@@ -208,22 +213,22 @@ async fn fs_c11_dropped_requests_shift_no_answer() {
 }
 
 #[tokio::test]
-async fn fs_c18_what_was_applied_of_a_pipeline_is_its_beginning() {
+async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    const LONG: usize = 8;
+    const PIPELINE_LEN: usize = 8;
     let mut lengths = Vec::new();
-    for round in 0..2 * LONG {
+    for round in 0..2 * PIPELINE_LEN {
         let parent = format!("/p{round}");
         fixture.direct.create(&parent, "").await.unwrap();
-        let reach = if round % 2 == 0 {
+        let fate = if round % 2 == 0 {
             RequestFate::Withheld
         } else {
             RequestFate::Delivered
         };
         fixture
             .proxy
-            .disconnect_at_request(OpCode::CREATE2, 1 + round / 2, reach);
-        let creates: Vec<_> = (0..LONG)
+            .disconnect_at_request(OpCode::CREATE2, 1 + round / 2, fate);
+        let creates: Vec<_> = (0..PIPELINE_LEN)
             .map(|number| {
                 let (client, path) = (fixture.client.clone(), format!("{parent}/{number}"));
                 // In the order of the first poll, which on one thread is the order of the spawns.
@@ -241,14 +246,14 @@ async fn fs_c18_what_was_applied_of_a_pipeline_is_its_beginning() {
         fixture.direct.sync("/").await.unwrap();
         let mut names = fixture.direct.get_children(&parent).await.unwrap().names;
         names.sort();
-        let beginning: Vec<_> = (0..names.len()).map(|number| number.to_string()).collect();
-        assert_eq!(names, beginning, "round {round}");
+        let prefix: Vec<_> = (0..names.len()).map(|number| number.to_string()).collect();
+        assert_eq!(names, prefix, "round {round}");
         for (number, result) in results.iter().enumerate() {
-            let done = number < names.len();
+            let was_applied = number < names.len();
             match result {
-                Ok(_) => assert!(done, "round {round}: {number} is claimed"),
+                Ok(_) => assert!(was_applied, "round {round}: {number} is claimed"),
                 Err(error) if error.outcome() == Outcome::NotDone => {
-                    assert!(!done, "round {round}: {number}: {error}");
+                    assert!(!was_applied, "round {round}: {number}: {error}");
                 }
                 Err(error) => assert!(
                     matches!(error.kind(), ErrorKind::ConnectionLost),
@@ -259,24 +264,29 @@ async fn fs_c18_what_was_applied_of_a_pipeline_is_its_beginning() {
         lengths.push(names.len());
     }
     assert!(
-        lengths.iter().any(|length| (1..LONG).contains(length)),
+        lengths
+            .iter()
+            .any(|length| (1..PIPELINE_LEN).contains(length)),
         "{lengths:?}"
     );
 }
 
 #[tokio::test]
-async fn fs_k3_an_answer_that_was_long_on_its_way_is_trusted_for_less() {
+async fn fs_k3_delayed_reply_shortens_healthy_for() {
     let timeout = Duration::from_secs(8);
     let fixture = SessionFixture::start(timeout).await;
-    let slow = Duration::from_secs(3);
+    let delay = Duration::from_secs(3);
     fixture.client.exists("/").await.unwrap();
-    fixture.proxy.delay(Direction::ToClient, slow);
-    let asked = tokio::time::Instant::now();
+    fixture.proxy.delay(Direction::ToClient, delay);
+    let sent_at = tokio::time::Instant::now();
     fixture.client.get_data("/a").await.unwrap();
-    let (took, trusted) = (asked.elapsed(), fixture.client.healthy_for());
-    assert!(took >= slow);
+    let (elapsed, healthy_for) = (sent_at.elapsed(), fixture.client.healthy_for());
+    assert!(elapsed >= delay);
     // From the request on, not from its answer on; a ping in between may count from its own time.
-    assert!(trusted <= timeout - slow, "{trusted:?} after {took:?}");
+    assert!(
+        healthy_for <= timeout - delay,
+        "{healthy_for:?} after {elapsed:?}"
+    );
 }
 
 /// How the network fails for a second.
@@ -285,19 +295,19 @@ enum Interruption {
     /// Each connection is reset, and each new one is closed at once.
     Resets,
     /// Packets are swallowed, and sent again by TCP when the network is back.
-    Silence,
+    Stall,
     /// Packets are swallowed, and the network has forgotten the connections when it is back.
-    Forgotten,
+    HalfOpen,
 }
 
 /// What users get who set no option: all reads wait and succeed, whether they were on their way or came meanwhile.
 #[tokio::test]
-async fn fs_c1_a_client_with_its_defaults_reads_through_an_interruption() {
+async fn fs_c1_default_client_reads_survive_network_outage() {
     const READS: usize = 100;
     for interruption in [
         Interruption::Resets,
-        Interruption::Silence,
-        Interruption::Forgotten,
+        Interruption::Stall,
+        Interruption::HalfOpen,
     ] {
         // A silent connection is left after two thirds of it.
         let fixture = SessionFixture::start(Duration::from_secs(4)).await;
@@ -319,19 +329,19 @@ async fn fs_c1_a_client_with_its_defaults_reads_through_an_interruption() {
                 fixture.proxy.refuse(true);
                 fixture.proxy.reset_all();
             }
-            Interruption::Silence => fixture.proxy.stall(Direction::ToServer, true),
-            Interruption::Forgotten => {
+            Interruption::Stall => fixture.proxy.stall(Direction::ToServer, true),
+            Interruption::HalfOpen => {
                 fixture.proxy.stall_open_connections();
                 fixture.proxy.stall(Direction::ToServer, true);
             }
         }
         reads.extend((0..READS / 2).map(|_| read()));
         let write = fixture.client.create("/once", "").send();
-        let back = async {
+        let heal = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             fixture.proxy.heal();
         };
-        let (written, ()) = tokio::join!(with_timeout(write), back);
+        let (written, ()) = tokio::join!(with_timeout(write), heal);
         for read in reads {
             let node = with_timeout(read).await.unwrap();
             let node = node.unwrap_or_else(|error| panic!("{interruption:?}: {error}"));

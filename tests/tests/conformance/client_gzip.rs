@@ -11,13 +11,13 @@ fn is_bad_gzip(error: &Error, path: &str) -> bool {
 }
 
 #[tokio::test]
-async fn whatever_is_written_is_compressed_and_whatever_is_read_is_not() {
+async fn writes_are_compressed_and_reads_decompressed() {
     let fixture = RecipeFixture::new("gzip").await;
     let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
     let gzip = plain.with_gzip();
     let text = |letter: &str| letter.repeat(1000);
     let (a, b) = (format!("{}/a", fixture.path), format!("{}/b", fixture.path));
-    let is_stored = async |path: &str, text: &str| {
+    let assert_compressed = async |path: &str, text: &str| {
         let stored = plain.get_data(path).await.unwrap().data;
         assert!(stored.len() < 100, "{}", stored.len());
         assert_eq!(gzip.get_data(path).await.unwrap().data, text);
@@ -27,18 +27,18 @@ async fn whatever_is_written_is_compressed_and_whatever_is_read_is_not() {
     proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Delivered);
     let create = gzip.create(&a, text("a")).with_parents().idempotent();
     with_timeout(create.send()).await.unwrap();
-    is_stored(&a, &text("a")).await;
+    assert_compressed(&a, &text("a")).await;
     proxy.disconnect_at_request(OpCode::SET_DATA, 1, RequestFate::Delivered);
     let set = gzip.set_data(&a, text("b")).version(0).idempotent();
     assert_eq!(with_timeout(set.send()).await.unwrap().version, 1);
-    is_stored(&a, &text("b")).await;
+    assert_compressed(&a, &text("b")).await;
     gzip.create(&a, text("c")).or_set_data().await.unwrap();
-    is_stored(&a, &text("c")).await;
+    assert_compressed(&a, &text("c")).await;
     let mut multi = gzip.multi();
     multi.create(&b, text("d"));
     multi.set_data(&a, text("e"));
     multi.commit().await.unwrap();
-    is_stored(&b, &text("d")).await;
+    assert_compressed(&b, &text("d")).await;
     let mut reads = gzip.multi_read();
     let handle = reads.get_data(&a);
     let reads = reads.commit().await.unwrap();
@@ -61,7 +61,7 @@ async fn whatever_is_written_is_compressed_and_whatever_is_read_is_not() {
 }
 
 #[tokio::test]
-async fn recipes_do_as_their_client_does() {
+async fn recipes_inherit_client_compression() {
     let fixture = RecipeFixture::new("gzip-recipes").await;
     let plain = fixture.client().await;
     let gzip = plain.with_gzip();
@@ -84,8 +84,11 @@ async fn recipes_do_as_their_client_does() {
         7_i64.to_be_bytes()
     );
     assert!(cache.get(path("bad")).is_none());
-    let told = with_timeout(errors.next()).await.unwrap().to_string();
-    assert!(told.contains("left out") && told.contains("bad"), "{told}");
+    let message = with_timeout(errors.next()).await.unwrap().to_string();
+    assert!(
+        message.contains("left out") && message.contains("bad"),
+        "{message}"
+    );
     plain.set_data(path("bad"), "good").await.unwrap();
     with_timeout(cache.sync()).await.unwrap();
     assert_eq!(cache.get(path("bad")).unwrap().data(), b"good");
@@ -93,18 +96,18 @@ async fn recipes_do_as_their_client_does() {
 
 /// A few hundred bytes can become gigabytes.
 #[tokio::test]
-async fn what_grows_too_much_is_refused() {
+async fn decompressed_size_is_limited_by_max_reply_bytes() {
     let fixture = RecipeFixture::new("gzip-bomb").await;
     let client = fixture.server.builder(LONG_SESSION);
     let limited = client.max_reply_bytes(10_000).connect().await.unwrap();
-    let others = fixture.client().await.with_gzip();
-    others.create(&fixture.path, vec![0; 10_001]).await.unwrap();
+    let writer = fixture.client().await.with_gzip();
+    writer.create(&fixture.path, vec![0; 10_001]).await.unwrap();
     limited.sync(&fixture.path).await.unwrap();
     let read = limited.with_gzip().get_data(&fixture.path).await;
     let error = read.unwrap_err();
     assert!(is_bad_gzip(&error, &fixture.path), "{error}");
     assert!(error.to_string().contains("max_reply_bytes"), "{error}");
-    others
+    writer
         .set_data(&fixture.path, vec![0; 10_000])
         .await
         .unwrap();

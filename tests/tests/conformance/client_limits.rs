@@ -6,31 +6,34 @@ use tests::target::Target;
 use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, SessionState};
 
 /// What servers take by default.
-const MAX_REQUEST: usize = 0xf_ffff;
+const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 /// What a setData of `/a` has besides its data: header, path, length, version.
-const SET_A: usize = 8 + 4 + 2 + 4 + 4;
+const SET_DATA_OVERHEAD_BYTES: usize = 8 + 4 + 2 + 4 + 4;
 
 fn builder(target: &Target) -> ClientBuilder {
     Client::builder(target.addr().to_string()).expect("an address is a host")
 }
 
 /// How often `client` lost its connection since `states` was asked for.
-async fn losses(client: &Client, mut states: zk_client::StateChanges) -> usize {
+async fn close_and_count_disconnects(
+    client: &Client,
+    mut states: zk_client::StateChanges,
+) -> usize {
     client.close().await.expect("the server confirms it");
-    let mut losses = 0;
+    let mut disconnects = 0;
     while let Some(state) = states.next().await {
-        losses += usize::from(matches!(state, SessionState::Suspended { .. }));
+        disconnects += usize::from(matches!(state, SessionState::Suspended { .. }));
     }
-    losses
+    disconnects
 }
 
-fn request_too_long(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::RequestTooLarge { limit, .. } if *limit == MAX_REQUEST)
+fn is_request_too_large(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::RequestTooLarge { limit, .. } if *limit == MAX_REQUEST_BYTES)
         && error.outcome() == Outcome::NotDone
 }
 
 #[tokio::test]
-async fn a_request_over_the_limit_of_servers_disturbs_nobody() {
+async fn oversized_request_fails_without_disconnect() {
     let target = Target::start_async(Options::default()).await.unwrap();
     let client = builder(&target).connect().await.unwrap();
     let states = client.state_changes();
@@ -39,37 +42,43 @@ async fn a_request_over_the_limit_of_servers_disturbs_nobody() {
     lock.await.unwrap();
 
     // The longest that fits is written and read back.
-    let longest = vec![b'x'; MAX_REQUEST - SET_A];
-    client.set_data("/a", longest.clone()).await.unwrap();
-    assert_eq!(client.get_data("/a").await.unwrap().data, longest);
+    let largest = vec![b'x'; MAX_REQUEST_BYTES - SET_DATA_OVERHEAD_BYTES];
+    client.set_data("/a", largest.clone()).await.unwrap();
+    assert_eq!(client.get_data("/a").await.unwrap().data, largest);
 
-    let longer = vec![b'x'; MAX_REQUEST - SET_A + 1];
-    let patient = retrying(&client);
-    let error = patient.set_data("/a", longer.clone()).await.unwrap_err();
-    assert!(request_too_long(&error), "{error}");
-    let error = patient.create("/b", longer.clone()).protected().await;
-    assert!(request_too_long(&error.unwrap_err()));
-    let mut multi = patient.multi();
+    let oversized = vec![b'x'; MAX_REQUEST_BYTES - SET_DATA_OVERHEAD_BYTES + 1];
+    let retrying_client = retrying(&client);
+    let error = retrying_client
+        .set_data("/a", oversized.clone())
+        .await
+        .unwrap_err();
+    assert!(is_request_too_large(&error), "{error}");
+    let error = retrying_client
+        .create("/b", oversized.clone())
+        .protected()
+        .await;
+    assert!(is_request_too_large(&error.unwrap_err()));
+    let mut multi = retrying_client.multi();
     for number in 0..3 {
-        multi.create(format!("/m{number}"), vec![b'x'; MAX_REQUEST / 3]);
+        multi.create(format!("/m{number}"), vec![b'x'; MAX_REQUEST_BYTES / 3]);
     }
     let error = multi.commit().await.unwrap_err();
-    assert!(request_too_long(error.error()), "{error}");
-    let mut reads = patient.multi_read();
-    for _ in 0..MAX_REQUEST / 1000 {
+    assert!(is_request_too_large(error.error()), "{error}");
+    let mut reads = retrying_client.multi_read();
+    for _ in 0..MAX_REQUEST_BYTES / 1000 {
         reads.get_data(format!("/{}", "p".repeat(1000)));
     }
     let error = reads.commit().await.unwrap_err();
-    assert!(request_too_long(&error), "{error}");
-    let error = client.add_auth("digest", longer).await.unwrap_err();
-    assert!(request_too_long(&error), "{error}");
+    assert!(is_request_too_large(&error), "{error}");
+    let error = client.add_auth("digest", oversized).await.unwrap_err();
+    assert!(is_request_too_large(&error), "{error}");
 
     assert!(client.exists("/lock").await.unwrap().is_some());
-    assert_eq!(losses(&client, states).await, 0);
+    assert_eq!(close_and_count_disconnects(&client, states).await, 0);
 }
 
 #[tokio::test]
-async fn an_answer_over_the_clients_limit_fails_alone() {
+async fn oversized_reply_fails_only_its_request() {
     let target = Target::start_async(Options::default()).await.unwrap();
     // Two megabytes of names, written in several transactions.
     let writer = builder(&target).connect().await.unwrap();
@@ -89,16 +98,16 @@ async fn an_answer_over_the_clients_limit_fails_alone() {
     );
 
     // As much as Java's client takes.
-    let narrow = builder(&target).max_reply_bytes(MAX_REQUEST);
-    let narrow = narrow.connect().await.unwrap();
+    let limited = builder(&target).max_reply_bytes(MAX_REQUEST_BYTES);
+    let limited = limited.connect().await.unwrap();
     // All of them are there, also at another member than the writer's.
-    narrow.sync("/many").await.unwrap();
-    let states = narrow.state_changes();
-    let patient = retrying(&narrow);
+    limited.sync("/many").await.unwrap();
+    let states = limited.state_changes();
+    let retrying_client = retrying(&limited);
     let (listed, watched, read) = tokio::join!(
-        patient.get_children("/many").send(),
-        patient.get_children("/many").watch().send(),
-        patient.get_data("/many").send(),
+        retrying_client.get_children("/many").send(),
+        retrying_client.get_children("/many").watch().send(),
+        retrying_client.get_data("/many").send(),
     );
     for error in [listed.unwrap_err(), watched.unwrap_err()] {
         assert!(
@@ -107,13 +116,13 @@ async fn an_answer_over_the_clients_limit_fails_alone() {
         );
     }
     read.unwrap();
-    let left = narrow.check_watches("/many", zk_client::WatcherType::Children);
-    assert!(!left.await.unwrap(), "an error leaves no watch");
-    assert_eq!(losses(&narrow, states).await, 0);
+    let has_watch = limited.check_watches("/many", zk_client::WatcherType::Children);
+    assert!(!has_watch.await.unwrap(), "an error leaves no watch");
+    assert_eq!(close_and_count_disconnects(&limited, states).await, 0);
 }
 
 #[tokio::test]
-async fn a_server_that_takes_less_is_named_as_the_likely_reason() {
+async fn disconnect_after_large_request_hints_at_jute_maxbuffer() {
     let options = Options::default().set("jute.maxbuffer", 100_000);
     let target = Target::start_async(options).await.unwrap();
     let client = builder(&target).connect().await.unwrap();
@@ -121,16 +130,16 @@ async fn a_server_that_takes_less_is_named_as_the_likely_reason() {
     let data = vec![b'x'; 200_000];
     let error = client.set_data("/a", data.clone()).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
-    let told = error.to_string();
+    let message = error.to_string();
     assert!(
-        told.contains("set_data of 200022 bytes") && told.contains("jute.maxbuffer"),
-        "{told}"
+        message.contains("set_data of 200022 bytes") && message.contains("jute.maxbuffer"),
+        "{message}"
     );
     // Told of it, the client refuses by itself.
-    let told = builder(&target).max_request_bytes(100_000);
-    let told = told.connect().await.unwrap();
-    let states = told.state_changes();
-    let error = told.set_data("/a", data).await.unwrap_err();
+    let limited = builder(&target).max_request_bytes(100_000);
+    let limited = limited.connect().await.unwrap();
+    let states = limited.state_changes();
+    let error = limited.set_data("/a", data).await.unwrap_err();
     assert!(
         matches!(
             error.kind(),
@@ -139,11 +148,14 @@ async fn a_server_that_takes_less_is_named_as_the_likely_reason() {
         "{error}"
     );
     // What is split by itself is split to fit: a subtree whose paths are longer together than one request may be.
-    let top = format!("/{}", "t".repeat(20_000));
-    told.create(&top, "").await.unwrap();
+    let root = format!("/{}", "t".repeat(20_000));
+    limited.create(&root, "").await.unwrap();
     for number in 0..20 {
-        told.create(format!("{top}/{number}"), "").await.unwrap();
+        limited
+            .create(format!("{root}/{number}"), "")
+            .await
+            .unwrap();
     }
-    told.delete(&top).with_children().await.unwrap();
-    assert_eq!(losses(&told, states).await, 0);
+    limited.delete(&root).with_children().await.unwrap();
+    assert_eq!(close_and_count_disconnects(&limited, states).await, 0);
 }

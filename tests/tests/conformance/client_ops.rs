@@ -10,27 +10,27 @@ use testkit::process::Server;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, SessionId, WatcherType};
 
 /// A server and the scratch directory it lives in.
-struct Running {
+struct ApacheServer {
     server: Server,
     _directory: tempfile::TempDir,
 }
 
-fn start(options: &Options) -> Running {
+fn start(options: &Options) -> ApacheServer {
     let apache = Distribution::debian().unwrap().program();
     let directory = tempfile::tempdir().unwrap();
-    Running {
+    ApacheServer {
         server: Server::start(&apache, options, directory.path()).unwrap(),
         _directory: directory,
     }
 }
 
-async fn connect(running: &Running) -> Client {
-    Client::connect(running.server.addr().to_string())
+async fn connect(apache_server: &ApacheServer) -> Client {
+    Client::connect(apache_server.server.addr().to_string())
         .await
         .unwrap()
 }
 
-async fn kinds(client: &Client) {
+async fn check_create_modes(client: &Client) {
     for (mode, ephemeral) in [
         (CreateMode::Persistent, false),
         (CreateMode::Ephemeral, true),
@@ -67,12 +67,12 @@ async fn kinds(client: &Client) {
             mode.is_sequential()
         );
     }
-    let mine = client.get_ephemerals("/kinds").await.unwrap();
-    assert_eq!(mine.len(), 2);
+    let ephemerals = client.get_ephemerals("/kinds").await.unwrap();
+    assert_eq!(ephemerals.len(), 2);
     assert_eq!(client.get_all_children_number("/kinds").await.unwrap(), 7);
 }
 
-async fn protection(client: &Client) {
+async fn check_protected_create(client: &Client) {
     let create = client
         .create("/locks/lock-", "")
         .mode(CreateMode::EphemeralSequential);
@@ -82,7 +82,7 @@ async fn protection(client: &Client) {
     client.delete(&created.path).guaranteed().await.unwrap();
 }
 
-async fn writes(client: &Client) {
+async fn check_writes(client: &Client) {
     client.create("/w", "0").await.unwrap();
     let stat = client.set_data("/w", "1").version(0).await.unwrap();
     assert_eq!(stat.version, 1);
@@ -103,7 +103,7 @@ async fn writes(client: &Client) {
     assert_eq!(error.code(), Some(ErrorCode::RECONFIG_DISABLED));
 }
 
-async fn transactions(client: &Client) {
+async fn check_multi(client: &Client) {
     client.create("/m", "").await.unwrap();
     let mut multi = client.multi();
     multi.check("/m").version(0);
@@ -111,13 +111,13 @@ async fn transactions(client: &Client) {
     let plain = plain.mode(CreateMode::PersistentSequential).handle();
     let container = multi.create("/m/c", "").mode(CreateMode::Container);
     let container = container.handle();
-    let timed = multi.create("/m/t", "").mode(CreateMode::PersistentWithTtl);
-    let timed = timed.ttl(Duration::from_secs(60)).handle();
+    let with_ttl = multi.create("/m/t", "").mode(CreateMode::PersistentWithTtl);
+    let with_ttl = with_ttl.ttl(Duration::from_secs(60)).handle();
     let set = multi.set_data("/m", "x").version(0).handle();
     multi.delete("/m/c");
     let results = multi.commit().await.unwrap();
     assert_eq!(results[plain].path.as_str(), "/m/n-0000000000");
-    assert!(results[container].stat.is_some() && results[timed].stat.is_some());
+    assert!(results[container].stat.is_some() && results[with_ttl].stat.is_some());
     assert_eq!(
         (results[set].version, results[set].mzxid),
         (1, results.zxid())
@@ -125,10 +125,10 @@ async fn transactions(client: &Client) {
 
     let mut multi = client.multi();
     multi.create("/m/x", "");
-    let wrong = multi.check("/m").version(7).handle();
+    let bad_check = multi.check("/m").version(7).handle();
     multi.create("/m/y", "");
     let error = multi.commit().await.unwrap_err();
-    assert!(error.is_caused_by(wrong));
+    assert!(error.is_caused_by(bad_check));
     let codes = [
         ErrorCode::OK,
         ErrorCode::BAD_VERSION,
@@ -153,7 +153,7 @@ async fn transactions(client: &Client) {
     );
 }
 
-async fn large_subtrees(client: &Client) {
+async fn check_recursive_delete(client: &Client) {
     client.create("/big", "").await.unwrap();
     for batch in 0..3 {
         let mut multi = client.multi();
@@ -171,10 +171,10 @@ async fn large_subtrees(client: &Client) {
     assert_eq!(client.exists("/big").await.unwrap(), None);
 }
 
-async fn watches(client: &Client) {
+async fn check_watches(client: &Client) {
     let (stat, created) = client.exists("/v").watch().await.unwrap();
     assert!(stat.is_none());
-    let mut below = client.watch("/v/tree").recursive().await.unwrap();
+    let mut recursive = client.watch("/v/tree").recursive().await.unwrap();
     client.create("/v", "").await.unwrap();
     assert_eq!(created.await.kind, EventKind::Created);
     let (_, child) = client.get_children("/v").watch().await.unwrap();
@@ -192,16 +192,16 @@ async fn watches(client: &Client) {
     client.set_data("/v/tree", "x").await.unwrap();
     assert_eq!(changed.await.kind, EventKind::DataChanged);
     for expected in [EventKind::Created, EventKind::DataChanged] {
-        let event = below.next().await.unwrap();
+        let event = recursive.next().await.unwrap();
         assert_eq!((event.kind, event.path.as_str()), (expected, "/v/tree"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn every_operation_means_on_apache_zookeeper_what_we_think() {
-    let running = start(&Options::default());
-    let client = connect(&running).await;
+async fn all_operations_behave_as_expected_on_apache() {
+    let apache_server = start(&Options::default());
+    let client = connect(&apache_server).await;
     for part in ["bare", "view"] {
         // The same again below a namespace: no operation may see the difference.
         let client = if part == "bare" {
@@ -210,39 +210,43 @@ async fn every_operation_means_on_apache_zookeeper_what_we_think() {
             client.with_namespace("/app/x").unwrap()
         };
         client.ensure_namespace().await.unwrap();
-        kinds(&client).await;
-        protection(&client).await;
-        writes(&client).await;
-        transactions(&client).await;
-        large_subtrees(&client).await;
-        watches(&client).await;
+        check_create_modes(&client).await;
+        check_protected_create(&client).await;
+        check_writes(&client).await;
+        check_multi(&client).await;
+        check_recursive_delete(&client).await;
+        check_watches(&client).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn refusals_say_what_to_do_next() {
+async fn server_errors_suggest_fix() {
     let options = Options::default().set("extendedTypesEnabled", false);
-    let running = start(&options);
-    let client = connect(&running).await;
+    let apache_server = start(&options);
+    let client = connect(&apache_server).await;
     client.create("/a", "").await.unwrap();
     let read_only = vec![Acl::read_unsafe()];
     client.create("/shut", "").acl(read_only).await.unwrap();
-    let rootless = Client::connect(format!("{}/none", running.server.addr()));
-    let rootless = rootless.await.unwrap();
+    let missing_chroot = Client::connect(format!("{}/none", apache_server.server.addr()));
+    let missing_chroot = missing_chroot.await.unwrap();
     let ttl = Duration::from_secs(60);
-    let timed = client.create("/t", "").mode(CreateMode::PersistentWithTtl);
+    let with_ttl = client.create("/t", "").mode(CreateMode::PersistentWithTtl);
     let mut multi = client.multi();
     let in_multi = multi.create("/t", "").mode(CreateMode::PersistentWithTtl);
     in_multi.ttl(ttl);
-    for (error, start, remedy) in [
+    for (error, prefix, hint) in [
         (
             client.create("/x/y", "").await.unwrap_err(),
             "create \"/x/y\": the parent node does not exist",
             "with_parents()",
         ),
         (
-            rootless.create("/x", "").with_parents().await.unwrap_err(),
+            missing_chroot
+                .create("/x", "")
+                .with_parents()
+                .await
+                .unwrap_err(),
             "create \"/x\": the chroot /none does not exist",
             "whose connect string has none",
         ),
@@ -267,7 +271,7 @@ async fn refusals_say_what_to_do_next() {
             "add_auth()",
         ),
         (
-            timed.ttl(ttl).await.unwrap_err(),
+            with_ttl.ttl(ttl).await.unwrap_err(),
             "create \"/t\": nodes with a time to live are switched off",
             "extendedTypesEnabled=true",
         ),
@@ -277,7 +281,10 @@ async fn refusals_say_what_to_do_next() {
             "extendedTypesEnabled=true",
         ),
     ] {
-        let text = error.to_string();
-        assert!(text.starts_with(start) && text.contains(remedy), "{text}");
+        let message = error.to_string();
+        assert!(
+            message.starts_with(prefix) && message.contains(hint),
+            "{message}"
+        );
     }
 }

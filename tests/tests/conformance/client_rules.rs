@@ -17,7 +17,7 @@ async fn fixture(test: &str) -> RecipeFixture {
 
 /// CURATOR-719: whether the request or its answer is lost, the data are written once.
 #[tokio::test]
-async fn data_are_set_once_whatever_is_lost() {
+async fn or_set_data_writes_once_despite_lost_request_or_reply() {
     let fixture = fixture("or-set-data").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = format!("{}/a", fixture.path);
@@ -25,7 +25,7 @@ async fn data_are_set_once_whatever_is_lost() {
         let create = client.create(&path, data).with_parents();
         with_timeout(create.or_set_data().send()).await
     };
-    for (version, reach) in [
+    for (version, fate) in [
         RequestFate::Delivered,
         RequestFate::Withheld,
         RequestFate::Delivered,
@@ -38,69 +38,69 @@ async fn data_are_set_once_whatever_is_lost() {
             0 => (OpCode::CREATE2, 3),
             _ => (OpCode::SET_DATA, 1),
         };
-        proxy.disconnect_at_request(op, nth, reach);
+        proxy.disconnect_at_request(op, nth, fate);
         let node = set(&format!("{version}")).await.unwrap();
-        assert_eq!(usize::try_from(node.stat.version), Ok(version), "{reach:?}");
+        assert_eq!(usize::try_from(node.stat.version), Ok(version), "{fate:?}");
         assert_eq!(node.stat.mzxid, node.zxid);
         assert_eq!(node.path.as_str(), path);
     }
     client.delete(&path).await.unwrap();
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-        proxy.disconnect_at_request(OpCode::CREATE2, 1, reach);
-        assert_eq!(set("new").await.unwrap().stat.version, 0, "{reach:?}");
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        proxy.disconnect_at_request(OpCode::CREATE2, 1, fate);
+        assert_eq!(set("new").await.unwrap().stat.version, 0, "{fate:?}");
         client.delete(&path).await.unwrap();
     }
 }
 
 /// Somebody else writes while the answer is on its way, or lost. His write is undone only if it came before ours.
 #[tokio::test]
-async fn what_others_write_meanwhile_is_told_apart() {
+async fn or_set_data_retry_does_not_overwrite_later_write() {
     let fixture = fixture("others").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let other = fixture.client().await;
     other.create(&fixture.path, "").await.unwrap();
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
         client.sync(&fixture.path).await.unwrap();
         let before = synced_stat(&other, &fixture.path).await.unwrap().version;
         proxy.refuse(true);
-        proxy.disconnect_at_request(OpCode::SET_DATA, 1, reach);
+        proxy.disconnect_at_request(OpCode::SET_DATA, 1, fate);
         let setting = tokio::spawn({
             let (client, path) = (client.clone(), fixture.path.clone());
             async move { client.create(&path, "ours").or_set_data().await }
         });
-        let arrived = before + i32::from(reach == RequestFate::Delivered);
+        let version_at_disconnect = before + i32::from(fate == RequestFate::Delivered);
         eventually("the connection is cut", WAIT_TIMEOUT, async || {
-            let now = synced_stat(&other, &fixture.path).await.unwrap().version;
-            (proxy.open() == 0 && now == arrived).then_some(())
+            let current = synced_stat(&other, &fixture.path).await.unwrap().version;
+            (proxy.open() == 0 && current == version_at_disconnect).then_some(())
         })
         .await;
         other.set_data(&fixture.path, "theirs").await.unwrap();
         proxy.refuse(false);
         let set = with_timeout(setting).await.unwrap();
-        if reach == RequestFate::Withheld {
+        if fate == RequestFate::Withheld {
             // Ours was not there, and is written behind theirs.
-            assert_eq!(set.unwrap().stat.version, arrived + 2);
+            assert_eq!(set.unwrap().stat.version, version_at_disconnect + 2);
         } else {
             // Two versions more: one of them may be ours.
             let error = set.unwrap_err();
             assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
-            let now = other.get_data(&fixture.path).await.unwrap();
-            assert_eq!(now.data, "theirs");
+            let current = other.get_data(&fixture.path).await.unwrap();
+            assert_eq!(current.data, "theirs");
         }
     }
 }
 
 /// Whoever looks first and then writes is always too late here.
 #[tokio::test]
-async fn data_are_set_also_where_others_write_all_the_time() {
+async fn or_set_data_completes_under_write_contention() {
     let fixture = fixture("busy").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let other = fixture.client().await;
     other.create(&fixture.path, "").await.unwrap();
-    let mut others = JoinSet::new();
+    let mut writers = JoinSet::new();
     for _ in 0..64 {
         let (other, path) = (other.clone(), fixture.path.clone());
-        others.spawn(async move {
+        writers.spawn(async move {
             loop {
                 other.set_data(&path, "theirs").await.unwrap();
             }
@@ -114,11 +114,11 @@ async fn data_are_set_also_where_others_write_all_the_time() {
         let sets = sent.iter().filter(|op| **op == OpCode::SET_DATA).count();
         assert!(sets <= 9, "{sets}");
     }
-    others.shutdown().await;
+    writers.shutdown().await;
 }
 
 #[tokio::test]
-async fn access_lists_follow_from_paths() {
+async fn acl_by_path_applies_to_parents_multi_and_recipes() {
     let fixture = fixture("acl").await;
     let client = fixture.client().await;
     client.add_auth("digest", "bob:secret").await.unwrap();
@@ -140,8 +140,8 @@ async fn access_lists_follow_from_paths() {
     let mut multi = namespace.multi();
     multi.create("/secret/c", "");
     multi.create("/open", "");
-    let own = multi.create("/secret/open", "");
-    own.acl(vec![Acl::open_unsafe()]);
+    let explicit = multi.create("/secret/open", "");
+    explicit.acl(vec![Acl::open_unsafe()]);
     multi.commit().await.unwrap();
     for (path, expected) in [
         ("", true),
@@ -165,26 +165,26 @@ async fn access_lists_follow_from_paths() {
 }
 
 fn violation(error: &Error) -> &SchemaViolation {
-    let ErrorKind::InvalidRequest(why) = error.kind() else {
+    let ErrorKind::InvalidRequest(reason) = error.kind() else {
         panic!("{error}");
     };
     assert_eq!(error.outcome(), Outcome::NotDone);
-    why.downcast_ref().expect("a schema")
+    reason.downcast_ref().expect("a schema")
 }
 
 #[tokio::test]
-async fn schemas_refuse_before_anything_is_sent() {
+async fn schema_violations_fail_without_sending_request() {
     let fixture = fixture("schemas").await;
     let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
     let schema = |name: &str, path: &str| Schema::new(name, &[&fixture.path, path].concat());
-    let number = |_: &str, data: &[u8]| match data.iter().all(u8::is_ascii_digit) {
+    let is_number = |_: &str, data: &[u8]| match data.iter().all(u8::is_ascii_digit) {
         true => Ok(()),
         false => Err("it is no number".to_owned()),
     };
     let schemas = [
         schema("limits", "/limits/**")
             .unwrap()
-            .data(number)
+            .data(is_number)
             .cannot_be_deleted(),
         schema("workers", "/workers/*")
             .unwrap()
@@ -203,28 +203,28 @@ async fn schemas_refuse_before_anything_is_sent() {
         .unwrap();
 
     let sent = proxy.requests().len();
-    let refused = |error: Error, schema: &str, path: &str, what: &str| {
+    let assert_violation = |error: Error, schema: &str, path: &str, reason: &str| {
         assert_eq!(violation(&error).schema, schema, "{error}");
         assert_eq!(error.path(), Some(path), "{error}");
-        assert!(error.to_string().contains(what), "{error}");
+        assert!(error.to_string().contains(reason), "{error}");
     };
     let error = client.create(path("limits/b"), "b").await.unwrap_err();
-    refused(error, "limits", &path("limits/b"), "it is no number");
+    assert_violation(error, "limits", &path("limits/b"), "it is no number");
     let error = client.set_data(&limit, "b").await.unwrap_err();
-    refused(error, "limits", &limit, "it is no number");
+    assert_violation(error, "limits", &limit, "it is no number");
     let error = client.create(&limit, "b").or_set_data().await.unwrap_err();
-    refused(error, "limits", &limit, "it is no number");
+    assert_violation(error, "limits", &limit, "it is no number");
     let error = client.delete(&limit).await.unwrap_err();
-    refused(error, "limits", &limit, "cannot be deleted");
+    assert_violation(error, "limits", &limit, "cannot be deleted");
     let error = client.create(path("workers/b"), "").await.unwrap_err();
-    refused(error, "workers", &path("workers/b"), "must be ephemeral");
+    assert_violation(error, "workers", &path("workers/b"), "must be ephemeral");
     for error in [
         client.get_data(&worker).watch().await.unwrap_err(),
         client.exists(&worker).watch().await.unwrap_err(),
         client.get_children(&worker).watch().await.unwrap_err(),
         client.watch(&worker).await.unwrap_err(),
     ] {
-        refused(error, "workers", &worker, "cannot be watched");
+        assert_violation(error, "workers", &worker, "cannot be watched");
     }
     let namespace = client.with_namespace(&fixture.path).unwrap();
     let mut multi = namespace.multi();
@@ -232,7 +232,7 @@ async fn schemas_refuse_before_anything_is_sent() {
     multi.delete("/limits/a");
     let failed = multi.commit().await.unwrap_err();
     assert_eq!(failed.failed_index(), Some(1));
-    refused(
+    assert_violation(
         failed.error().clone(),
         "limits",
         "/limits/a",
@@ -251,11 +251,11 @@ async fn schemas_refuse_before_anything_is_sent() {
         .await
         .unwrap_err();
     assert_eq!(violation(&error).schema, "limits", "{error}");
-    assert!(is_there(&client, &worker).await && is_there(&client, &limit).await);
+    assert!(exists(&client, &worker).await && exists(&client, &limit).await);
     client.set_data(&limit, "8").await.unwrap();
     client.delete(&worker).await.unwrap();
 }
 
-async fn is_there(client: &Client, path: &str) -> bool {
+async fn exists(client: &Client, path: &str) -> bool {
     client.exists(path).await.unwrap().is_some()
 }

@@ -9,18 +9,22 @@ use tests::session_fixture::{SessionFixture, subscribe_state, wait_connected, wa
 use zk_client::{EventKind, Outcome, SessionState};
 
 #[tokio::test]
-async fn fs_c1_a_cut_at_every_byte_gives_the_truth_or_says_that_it_is_not_known() {
+async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let (mut sure, mut unknown) = (0, 0);
+    let (mut known, mut unknown) = (0, 0);
     // A setData frame of this size has 37 bytes, its reply 88: cuts before, within and after both.
-    let cuts = (0..40)
+    let disconnect_points = (0..40)
         .step_by(3)
-        .map(|at| (Direction::ToServer, at))
-        .chain((0..92).step_by(7).map(|at| (Direction::ToClient, at)));
-    for (direction, at) in cuts {
+        .map(|offset| (Direction::ToServer, offset))
+        .chain(
+            (0..92)
+                .step_by(7)
+                .map(|offset| (Direction::ToClient, offset)),
+        );
+    for (direction, offset) in disconnect_points {
         wait_connected(&fixture.client).await;
         let before = fixture.direct.get_data("/a").await.unwrap().stat.version;
-        fixture.proxy.disconnect_after_bytes(direction, at);
+        fixture.proxy.disconnect_after_bytes(direction, offset);
         let result = fixture.client.set_data("/a", "1").send().await;
         fixture.proxy.heal();
         if result.is_err() {
@@ -31,26 +35,33 @@ async fn fs_c1_a_cut_at_every_byte_gives_the_truth_or_says_that_it_is_not_known(
         }
         fixture.direct.sync("/a").await.unwrap();
         let after = fixture.direct.get_data("/a").await.unwrap().stat.version;
-        let done = after - before;
+        let applied = after - before;
         match result {
-            Ok(stat) => assert_eq!((done, stat.version), (1, after), "{direction:?} {at}"),
+            Ok(stat) => assert_eq!(
+                (applied, stat.version),
+                (1, after),
+                "{direction:?} {offset}"
+            ),
             Err(error) if error.outcome() == Outcome::NotDone => {
-                assert_eq!(done, 0, "{direction:?} {at}: {error}");
+                assert_eq!(applied, 0, "{direction:?} {offset}: {error}");
             }
             Err(error) => {
-                assert!(error.is_transient(), "{direction:?} {at}: {error}");
-                assert!((0..=1).contains(&done), "sent twice: {direction:?} {at}");
+                assert!(error.is_transient(), "{direction:?} {offset}: {error}");
+                assert!(
+                    (0..=1).contains(&applied),
+                    "sent twice: {direction:?} {offset}"
+                );
                 unknown += 1;
                 continue;
             }
         }
-        sure += 1;
+        known += 1;
     }
-    assert!(sure > 0 && unknown > 10, "{sure} sure, {unknown} unknown");
+    assert!(known > 0 && unknown > 10, "{known} sure, {unknown} unknown");
 }
 
 #[tokio::test]
-async fn fs_c5_silence_is_noticed_and_survived() {
+async fn fs_c5_stalled_connection_suspends_then_resumes_session() {
     let fixture = SessionFixture::start(Duration::from_secs(3)).await;
     let session = fixture.client.session_id();
     let mut events = subscribe_state(&fixture.client).await;
@@ -66,7 +77,7 @@ async fn fs_c5_silence_is_noticed_and_survived() {
 }
 
 #[tokio::test]
-async fn fs_c6_an_expired_session_ends_its_watches_once_and_a_new_one_follows() {
+async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
     let fixture = SessionFixture::start(Duration::from_secs(4)).await;
     let session = fixture.client.session_id();
     let mut events = subscribe_state(&fixture.client).await;
@@ -102,27 +113,31 @@ async fn fs_c6_an_expired_session_ends_its_watches_once_and_a_new_one_follows() 
 }
 
 #[tokio::test]
-async fn fs_c8_a_change_while_away_fires_a_watch_once() {
+async fn fs_c8_change_while_disconnected_fires_watch_once() {
     let fixture = SessionFixture::start(Duration::from_secs(20)).await;
-    let (_, fired) = fixture.client.get_data("/a").watch().await.unwrap();
-    let (_, kept) = fixture.client.get_children("/a").watch().await.unwrap();
+    let (_, data_watch) = fixture.client.get_data("/a").watch().await.unwrap();
+    let (_, children_watch) = fixture.client.get_children("/a").watch().await.unwrap();
     fixture.proxy.refuse(true);
     fixture.proxy.disconnect_all();
     fixture.direct.set_data("/a", "1").await.unwrap();
     fixture.proxy.heal();
-    let event = tokio::time::timeout(WAIT_TIMEOUT, fired).await.unwrap();
+    let event = tokio::time::timeout(WAIT_TIMEOUT, data_watch)
+        .await
+        .unwrap();
     assert_eq!(event.kind, EventKind::DataChanged);
     // The other watch is there again too, and hears only what concerns it.
     fixture.direct.set_data("/a", "2").await.unwrap();
     fixture.direct.create("/a/child", "").await.unwrap();
-    let event = tokio::time::timeout(WAIT_TIMEOUT, kept).await.unwrap();
+    let event = tokio::time::timeout(WAIT_TIMEOUT, children_watch)
+        .await
+        .unwrap();
     assert_eq!(event.kind, EventKind::ChildrenChanged);
 }
 
 #[tokio::test]
-async fn fs_c16_closing_and_dropping_leave_no_connection() {
+async fn fs_c16_close_and_drop_both_close_connection() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let gone = |what: &'static str| {
+    let wait_disconnected = |what: &'static str| {
         eventually(what, WAIT_TIMEOUT, || async {
             (fixture.proxy.open() == 0).then_some(())
         })
@@ -134,7 +149,7 @@ async fn fs_c16_closing_and_dropping_leave_no_connection() {
         .await
         .unwrap();
     fixture.client.close().await.unwrap();
-    gone("a closed client's connection ends").await;
+    wait_disconnected("a closed client's connection ends").await;
     assert!(fixture.direct.exists("/mine").await.unwrap().is_none());
     assert!(fixture.client.get_data("/a").await.is_err());
     let another = fixture.proxy.client(Duration::from_secs(10)).await;
@@ -142,5 +157,5 @@ async fn fs_c16_closing_and_dropping_leave_no_connection() {
     drop(another);
     clone.get_data("/a").await.unwrap();
     drop(clone);
-    gone("a dropped client's connection ends").await;
+    wait_disconnected("a dropped client's connection ends").await;
 }

@@ -24,8 +24,8 @@ const KINDS: [Kind; 4] = [
 ];
 
 enum Watch {
-    Once(OneshotWatch),
-    Lasting(PersistentWatch),
+    Oneshot(OneshotWatch),
+    Persistent(PersistentWatch),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ enum Change {
     Data,
 }
 
-fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
+fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
         Poll::Pending => None,
@@ -46,30 +46,35 @@ fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
 impl Watch {
     async fn set(client: &Client, path: &str, kind: Kind) -> Self {
         match kind {
-            Kind::Node => Self::Once(client.exists(path).watch().await.unwrap().1),
-            Kind::Children => Self::Once(client.get_children(path).watch().await.unwrap().1),
-            Kind::Persistent => Self::Lasting(client.watch(path).await.unwrap()),
-            Kind::Recursive => Self::Lasting(client.watch(path).recursive().await.unwrap()),
+            Kind::Node => Self::Oneshot(client.exists(path).watch().await.unwrap().1),
+            Kind::Children => Self::Oneshot(client.get_children(path).watch().await.unwrap().1),
+            Kind::Persistent => Self::Persistent(client.watch(path).await.unwrap()),
+            Kind::Recursive => Self::Persistent(client.watch(path).recursive().await.unwrap()),
         }
     }
 
     /// What has come.
-    fn take(&mut self) -> Vec<WatchedEvent> {
+    fn drain_events(&mut self) -> Vec<WatchedEvent> {
         match self {
-            Self::Once(watch) => at_once(watch).into_iter().collect(),
-            Self::Lasting(watch) => {
-                std::iter::from_fn(|| at_once(watch.next()).flatten()).collect()
+            Self::Oneshot(watch) => poll_once(watch).into_iter().collect(),
+            Self::Persistent(watch) => {
+                std::iter::from_fn(|| poll_once(watch.next()).flatten()).collect()
             }
         }
     }
 }
 
-/// What a watch of this kind is told of the change; `there`: the child is there after it.
-fn told(kind: Kind, change: Change, there: bool, path: &str) -> Option<(EventKind, String)> {
+/// What a watch of this kind is told of the change; `child_exists`: the child is there after it.
+fn expected_event(
+    kind: Kind,
+    change: Change,
+    child_exists: bool,
+    path: &str,
+) -> Option<(EventKind, String)> {
     let child = format!("{path}/child");
     let path = path.to_owned();
     match (change, kind) {
-        (Change::Child, Kind::Recursive) if there => Some((EventKind::Created, child)),
+        (Change::Child, Kind::Recursive) if child_exists => Some((EventKind::Created, child)),
         (Change::Child, Kind::Recursive) => Some((EventKind::Deleted, child)),
         (Change::ChildData, Kind::Recursive) => Some((EventKind::DataChanged, child)),
         (Change::Child, Kind::Children | Kind::Persistent) => {
@@ -83,54 +88,57 @@ fn told(kind: Kind, change: Change, there: bool, path: &str) -> Option<(EventKin
 }
 
 #[tokio::test]
-async fn watches_on_one_path_do_not_disturb_each_other() {
+async fn watches_on_same_path_are_independent() {
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let fixture = RecipeFixture::new("watch-kinds").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     let path = &*fixture.path;
     let child = &format!("{path}/child");
     writer.create(path, "").await.unwrap();
-    let mut there = false;
+    let mut child_exists = false;
     let mut watches: Vec<(Kind, Watch)> = Vec::new();
     let mut history = Vec::new();
     for _ in 0..1_000 {
-        match random.u8(..10) {
+        match rng.u8(..10) {
             0..3 if watches.len() < 6 => {
-                let kind = KINDS[random.usize(..4)];
+                let kind = KINDS[rng.usize(..4)];
                 history.push(format!("set {kind:?}"));
                 watches.push((kind, Watch::set(&client, path, kind).await));
                 continue;
             }
             3..5 if !watches.is_empty() => {
-                let (kind, watch) = watches.swap_remove(random.usize(..watches.len()));
+                let (kind, watch) = watches.swap_remove(rng.usize(..watches.len()));
                 history.push(format!("drop {kind:?}"));
                 drop(watch);
                 continue;
             }
             _ => {}
         }
-        let change = match random.u8(..4) {
+        let change = match rng.u8(..4) {
             0 => Change::Data,
-            1 if there => Change::ChildData,
+            1 if child_exists => Change::ChildData,
             _ => Change::Child,
         };
         history.push(format!("{change:?}"));
         match change {
             Change::Data => drop(writer.set_data(path, "").await.unwrap()),
             Change::ChildData => drop(writer.set_data(child, "").await.unwrap()),
-            Change::Child if there => writer.delete(child).await.unwrap(),
+            Change::Child if child_exists => writer.delete(child).await.unwrap(),
             Change::Child => drop(writer.create(child, "").await.unwrap()),
         }
-        there ^= change == Change::Child;
+        child_exists ^= change == Change::Child;
         // Its answer comes after all events of the change.
         client.sync(path).await.unwrap();
         watches.retain_mut(|(kind, watch)| {
-            let mut seen = watch.take();
-            let expected = told(*kind, change, there, path);
-            let last = &history[history.len().saturating_sub(12)..];
+            let mut seen = watch.drain_events();
+            let expected = expected_event(*kind, change, child_exists, path);
+            let recent = &history[history.len().saturating_sub(12)..];
             let has_gap = seen.iter().any(|event| event.kind == EventKind::Gap);
-            assert!(!has_gap || *kind == Kind::Persistent, "{kind:?}: {last:?}");
+            assert!(
+                !has_gap || *kind == Kind::Persistent,
+                "{kind:?}: {recent:?}"
+            );
             seen.retain(|event| event.kind != EventKind::Gap);
             let seen: Vec<_> = seen
                 .iter()
@@ -140,15 +148,15 @@ async fn watches_on_one_path_do_not_disturb_each_other() {
                 Some((event, at)) => assert!(
                     (has_gap || !seen.is_empty())
                         && seen.iter().all(|seen| *seen == (*event, at.as_str())),
-                    "{kind:?} was told {seen:?} instead of {event:?}: {last:?}"
+                    "{kind:?} was told {seen:?} instead of {event:?}: {recent:?}"
                 ),
-                None => assert!(seen.is_empty(), "{kind:?} was told {seen:?}: {last:?}"),
+                None => assert!(seen.is_empty(), "{kind:?} was told {seen:?}: {recent:?}"),
             }
-            matches!(watch, Watch::Lasting(_)) || expected.is_none()
+            matches!(watch, Watch::Persistent(_)) || expected.is_none()
         });
     }
     drop(watches);
-    if there {
+    if child_exists {
         writer.delete(child).await.unwrap();
     }
     fixture.wait_clean(&writer).await;

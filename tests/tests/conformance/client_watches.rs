@@ -23,31 +23,31 @@ async fn connect(address: impl ToString) -> Client {
     Client::connect(address.to_string()).await.unwrap()
 }
 
-async fn reconnected(client: &Client) {
+async fn wait_reconnected(client: &Client) {
     let mut states = client.state_changes();
     with_timeout(states.wait_for(SessionState::is_connected))
         .await
         .unwrap();
 }
 
-fn shown(event: &WatchedEvent) -> (EventKind, &str) {
+fn kind_and_path(event: &WatchedEvent) -> (EventKind, &str) {
     (event.kind, event.path.as_str())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fs_c8_a_connection_that_dies_within_the_return_of_its_watches_loses_no_event() {
+async fn fs_c8_disconnect_during_watch_restore_loses_no_event() {
     // More than one request that sets watches again may hold.
     const WATCHES: usize = 900;
     // A handshake and the answers to so many of them.
-    const SHAKE: usize = 41;
-    const ANSWER: usize = 20;
+    const HANDSHAKE_BYTES: usize = 41;
+    const REPLY_BYTES: usize = 20;
     let target = Target::start_async(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
-    let (client, witness) = (connect(proxy.addr()).await, connect(target.addr()).await);
+    let (client, direct) = (connect(proxy.addr()).await, connect(target.addr()).await);
     let path = |number: usize| format!("/{number:05}-{}", "n".repeat(400));
     let last = path(WATCHES - 1);
-    for answers in 1..=2 {
-        witness.create(&last, "").await.unwrap();
+    for replies in 1..=2 {
+        direct.create(&last, "").await.unwrap();
         let mut watches = Vec::new();
         for number in 0..WATCHES {
             let (_, watch) = client.exists(path(number)).watch().await.unwrap();
@@ -55,23 +55,23 @@ async fn fs_c8_a_connection_that_dies_within_the_return_of_its_watches_loses_no_
         }
         proxy.refuse(true);
         proxy.disconnect_all();
-        witness.set_data(&last, "changed").await.unwrap();
+        direct.set_data(&last, "changed").await.unwrap();
         let before = proxy.accepted();
-        proxy.disconnect_after_bytes(Direction::ToClient, SHAKE + answers * ANSWER);
+        proxy.disconnect_after_bytes(Direction::ToClient, HANDSHAKE_BYTES + replies * REPLY_BYTES);
         proxy.refuse(false);
         let event = with_timeout(watches.pop().unwrap()).await;
-        assert_eq!(shown(&event), (EventKind::DataChanged, &*last));
+        assert_eq!(kind_and_path(&event), (EventKind::DataChanged, &*last));
         assert!(proxy.accepted() > before + 1, "the first connection died");
-        witness.delete(&last).await.unwrap();
+        direct.delete(&last).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fs_c8_ten_thousand_watches_come_back() {
+async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
     const WATCHES: usize = 10_000;
     let target = Target::start_async(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
-    let (client, witness) = (connect(proxy.addr()).await, connect(target.addr()).await);
+    let (client, direct) = (connect(proxy.addr()).await, connect(target.addr()).await);
     // Long names: some megabytes of paths, far above the frame limit of the server.
     let path = |number: usize| format!("/{}-{number:05}", "n".repeat(200));
     let mut watches = Vec::new();
@@ -94,9 +94,9 @@ async fn fs_c8_ten_thousand_watches_come_back() {
     proxy.refuse(true);
     proxy.disconnect_all();
     // One changes while the client is away, another one after it is back.
-    witness.create(path(7), "").await.unwrap();
+    direct.create(path(7), "").await.unwrap();
     proxy.refuse(false);
-    reconnected(&client).await;
+    wait_reconnected(&client).await;
     client.sync("/").await.unwrap();
     assert_eq!(client.session_id(), session);
     let batches = proxy.requests();
@@ -105,19 +105,22 @@ async fn fs_c8_ten_thousand_watches_come_back() {
         .filter(|op| **op == OpCode::SET_WATCHES)
         .count();
     assert!(batches >= WATCHES * 200 / (128 * 1024), "{batches}");
-    witness.create(path(9_999), "").await.unwrap();
+    direct.create(path(9_999), "").await.unwrap();
     for number in [7, 9_999] {
         let event = with_timeout(&mut watches[number]).await;
-        assert_eq!(shown(&event), (EventKind::Created, path(number).as_str()));
+        assert_eq!(
+            kind_and_path(&event),
+            (EventKind::Created, path(number).as_str())
+        );
     }
     // And none that did not change.
     client.sync("/").await.unwrap();
-    let quiet = tokio::time::timeout(Duration::ZERO, &mut watches[8]).await;
-    assert!(quiet.is_err(), "{quiet:?}");
+    let unchanged = tokio::time::timeout(Duration::ZERO, &mut watches[8]).await;
+    assert!(unchanged.is_err(), "{unchanged:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_server_finds_session_watches_and_ephemerals_again() {
+async fn session_watches_and_ephemerals_survive_server_restart() {
     let mut target = Target::start_async(Options::default()).await.unwrap();
     let client = connect(target.addr()).await;
     client
@@ -128,7 +131,7 @@ async fn a_restarted_server_finds_session_watches_and_ephemerals_again() {
     let session = client.session_id();
     let (_, child) = client.get_children("/").watch().await.unwrap();
     // Not on one path: servers before 3.9 do not keep both there.
-    let mut below = client.watch("/top").recursive().await.unwrap();
+    let mut recursive = client.watch("/top").recursive().await.unwrap();
     let mut events = subscribe_state(&client).await;
     let target = tokio::task::spawn_blocking(move || {
         target.kill().unwrap();
@@ -141,18 +144,18 @@ async fn a_restarted_server_finds_session_watches_and_ephemerals_again() {
     assert_eq!(client.session_id(), session);
     let stat = client.exists("/mine").await.unwrap().unwrap();
     assert_eq!(stat.ephemeral_owner, session);
-    let gap = with_timeout(below.next()).await.unwrap();
+    let gap = with_timeout(recursive.next()).await.unwrap();
     assert_eq!(gap.kind, EventKind::Gap);
-    let witness = connect(target.addr()).await;
-    witness.create("/top", "").await.unwrap();
+    let direct = connect(target.addr()).await;
+    direct.create("/top", "").await.unwrap();
     let event = with_timeout(child).await;
-    assert_eq!(shown(&event), (EventKind::ChildrenChanged, "/"));
-    let event = with_timeout(below.next()).await.unwrap();
-    assert_eq!(shown(&event), (EventKind::Created, "/top"));
+    assert_eq!(kind_and_path(&event), (EventKind::ChildrenChanged, "/"));
+    let event = with_timeout(recursive.next()).await.unwrap();
+    assert_eq!(kind_and_path(&event), (EventKind::Created, "/top"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_count_on_every_connection() {
+async fn credentials_apply_to_every_connection() {
     let target = Target::start_async(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let client = Client::builder(proxy.addr().to_string())
@@ -178,29 +181,29 @@ async fn credentials_count_on_every_connection() {
     other.add_auth("digest", "bob:secret").await.unwrap();
     assert_eq!(&other.get_data("/bob").await.unwrap().data[..], b"1");
     // What no server accepts ends the client.
-    let refused = other.add_auth("nonsense", "x").await.unwrap_err();
+    let error = other.add_auth("nonsense", "x").await.unwrap_err();
     assert!(
-        matches!(refused.kind(), zk_client::ErrorKind::AuthFailed),
-        "{refused}"
+        matches!(error.kind(), zk_client::ErrorKind::AuthFailed),
+        "{error}"
     );
     assert_eq!(other.state(), SessionState::AuthFailed);
     assert!(other.get_data("/").await.is_err());
 }
 
-/// Reads of one node, each after the event of the one before, or sooner where it is `restless`. An event that shows nothing new
+/// Reads of one node, each after the event of the one before, or sooner where it is `cancel_rng`. An event that shows nothing new
 /// was told twice.
-async fn follow(
+async fn watch_node(
     client: Client,
     path: String,
     children: bool,
-    mut restless: Option<fastrand::Rng>,
+    mut cancel_rng: Option<fastrand::Rng>,
     seen: Seen,
 ) {
     let client = client.with_retry(Retry::new(RetryForever::new(Duration::from_millis(20))));
     let mut last = None;
     let mut event = None;
     loop {
-        let (now, watch) = if children {
+        let (zxid, watch) = if children {
             let read = client.get_children(&*path).watch().await;
             let (children, watch) = read.expect("the parent stays");
             (Some(children.stat.pzxid), watch)
@@ -209,17 +212,17 @@ async fn follow(
             (stat.map(|stat| stat.mzxid), watch)
         };
         // Absent again: what came and went meanwhile cannot be seen.
-        let news = now != last || now.is_none() || event.is_none();
-        assert!(news, "{path}: {event:?} is no news");
-        last = now;
+        let is_fresh = zxid != last || zxid.is_none() || event.is_none();
+        assert!(is_fresh, "{path}: {event:?} is no news");
+        last = zxid;
         seen.lock()
             .expect("nobody panics")
-            .insert((path.clone(), children), now);
-        event = match &mut restless {
+            .insert((path.clone(), children), zxid);
+        event = match &mut cancel_rng {
             // Given up while others want it, or just set it.
-            Some(random) => {
-                let patience = Duration::from_millis(random.u64(..1_000));
-                tokio::time::timeout(patience, watch).await.ok()
+            Some(rng) => {
+                let timeout = Duration::from_millis(rng.u64(..1_000));
+                tokio::time::timeout(timeout, watch).await.ok()
             }
             None => Some(watch.await),
         };
@@ -227,17 +230,17 @@ async fn follow(
 }
 
 /// Reads the nodes of a tree whenever its watch says anything, a gap included.
-async fn follow_tree(client: Client, top: &'static str, seen: Seen) {
+async fn watch_tree(client: Client, root: &'static str, seen: Seen) {
     let client = client.with_retry(Retry::new(RetryForever::new(Duration::from_millis(20))));
-    let mut changes = client.watch(top).recursive().await.expect("a watch");
+    let mut changes = client.watch(root).recursive().await.expect("a watch");
     loop {
         for number in 0..5 {
-            let path = format!("{top}/{number}");
+            let path = format!("{root}/{number}");
             let stat = client.exists(&*path).await.expect("an answer");
-            let now = stat.map(|stat| stat.mzxid);
+            let zxid = stat.map(|stat| stat.mzxid);
             seen.lock()
                 .expect("nobody panics")
-                .insert((path, false), now);
+                .insert((path, false), zxid);
         }
         changes.next().await.expect("the session stays");
     }
@@ -247,87 +250,87 @@ type Seen = Arc<Mutex<BTreeMap<(String, bool), Option<Zxid>>>>;
 
 /// Changes and faults, with watches that take many requests to be set again.
 #[tokio::test(start_paused = true)]
-async fn fs_c8_no_event_is_lost_or_doubled_in_any_weather() {
+async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let server = SimulatedServer::start(Duration::from_millis(100));
     let writer = server.proxy().client(Duration::from_secs(30)).await;
-    let wire = server.proxy();
-    wire.latency(Duration::from_millis(1));
-    let builder = wire
+    let proxy = server.proxy();
+    proxy.latency(Duration::from_millis(1));
+    let builder = proxy
         .builder(Duration::from_secs(3_000))
         .max_request_bytes(300);
     let client = builder.connect().await.expect("a session");
     let seen = Seen::default();
-    let mut followers = JoinSet::new();
+    let mut watchers = JoinSet::new();
     for number in 0..20 {
         let parent = format!("/parent-{number}");
         writer.create(&*parent, "").await.expect("created");
         for (path, children) in [(format!("{parent}/child"), false), (parent, true)] {
-            let restless = random.fork();
+            let cancel_rng = rng.fork();
             let (client, path) = (client.clone(), path.clone());
-            let aside = Seen::default();
-            followers.spawn(follow(
+            let ignored = Seen::default();
+            watchers.spawn(watch_node(
                 client.clone(),
                 path.clone(),
                 children,
-                Some(restless),
-                aside,
+                Some(cancel_rng),
+                ignored,
             ));
-            followers.spawn(follow(client, path, children, None, seen.clone()));
+            watchers.spawn(watch_node(client, path, children, None, seen.clone()));
         }
     }
     writer.create("/tree", "").await.expect("created");
-    followers.spawn(follow_tree(client.clone(), "/tree", seen.clone()));
+    watchers.spawn(watch_tree(client.clone(), "/tree", seen.clone()));
     for _ in 0..testkit::scaled(8, 50) {
-        for _ in 0..random.u8(..20) {
-            let path = match random.u8(..25) {
+        for _ in 0..rng.u8(..20) {
+            let path = match rng.u8(..25) {
                 number @ ..20 => format!("/parent-{number}/child"),
                 number => format!("/tree/{}", number - 20),
             };
             // Some are refused, for there is a node or none.
-            let _ = match random.u8(..4) {
+            let _ = match rng.u8(..4) {
                 0 => writer.delete(&*path).await,
                 1 => writer.create(&*path, "").await.map(drop),
                 _ => writer.set_data(&*path, "").await.map(drop),
             };
-            match random.u8(..6) {
-                0 => wire.disconnect_all(),
+            match rng.u8(..6) {
+                0 => proxy.disconnect_all(),
                 1 => {
-                    wire.disconnect_all();
+                    proxy.disconnect_all();
                     // Often within the answers to what sets the watches again.
-                    wire.disconnect_after_frames(random.usize(..30));
+                    proxy.disconnect_after_frames(rng.usize(..30));
                 }
-                2 => wire.latency(Duration::from_millis(random.u64(..50))),
-                3 => wire.blackhole(random.bool()),
+                2 => proxy.latency(Duration::from_millis(rng.u64(..50))),
+                3 => proxy.blackhole(rng.bool()),
                 _ => {}
             }
-            tokio::time::sleep(Duration::from_millis(random.u64(..500))).await;
+            tokio::time::sleep(Duration::from_millis(rng.u64(..500))).await;
         }
-        wire.blackhole(false);
-        let mut truth = BTreeMap::new();
+        proxy.blackhole(false);
+        let mut expected = BTreeMap::new();
         for number in 0..20 {
             let parent = format!("/parent-{number}");
             let child = format!("{parent}/child");
             let stat = writer.exists(&*child).await.unwrap();
-            truth.insert((child, false), stat.map(|stat| stat.mzxid));
+            expected.insert((child, false), stat.map(|stat| stat.mzxid));
             let stat = writer.exists(&*parent).await.unwrap();
-            truth.insert((parent, true), stat.map(|stat| stat.pzxid));
+            expected.insert((parent, true), stat.map(|stat| stat.pzxid));
         }
         for number in 0..5 {
             let path = format!("/tree/{number}");
             let stat = writer.exists(&*path).await.unwrap();
-            truth.insert((path, false), stat.map(|stat| stat.mzxid));
+            expected.insert((path, false), stat.map(|stat| stat.mzxid));
         }
         let all_seen = eventually("all is seen", Duration::from_secs(600), async || {
-            (*seen.lock().unwrap() == truth).then_some(())
+            (*seen.lock().unwrap() == expected).then_some(())
         });
         tokio::select! {
             () = all_seen => {}
-            ended = followers.join_next() => panic!("{ended:?}"),
+            result = watchers.join_next() => panic!("{result:?}"),
         }
     }
-    followers.shutdown().await;
-    let nothing_left = async || (server.watches() == 0).then_some(());
-    eventually("no watch is left", Duration::from_secs(600), nothing_left).await;
+    watchers.shutdown().await;
+    let no_watches = async || (server.watches() == 0).then_some(());
+    eventually("no watch is left", Duration::from_secs(600), no_watches).await;
 }

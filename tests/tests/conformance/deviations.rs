@@ -21,22 +21,22 @@ use zk_proto::session::{
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 
 /// Long enough for an answer that is coming.
-const A_WHILE: Duration = Duration::from_millis(500);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-struct Asked {
+struct Fixture {
     target: Target,
     connection: RawConnection,
     session: ConnectResponse,
 }
 
 /// What came back, with the events before it.
-struct Answer {
+struct Response {
     header: ReplyHeader,
     body: Bytes,
     events: Vec<(ReplyHeader, i32)>,
 }
 
-impl Asked {
+impl Fixture {
     fn start() -> Self {
         let target = Target::start(Options::default()).unwrap();
         let (connection, session) = RawConnection::session(target.addr(), 60_000).unwrap();
@@ -56,7 +56,7 @@ impl Asked {
         self.target.kind().is_ours()
     }
 
-    fn call(&mut self, op: OpCode, body: &impl Encode) -> Answer {
+    fn call(&mut self, op: OpCode, body: &impl Encode) -> Response {
         let xid = self.connection.send(op, body).unwrap();
         let mut events = Vec::new();
         loop {
@@ -72,7 +72,7 @@ impl Asked {
                 ));
             } else {
                 assert_eq!(header.xid, xid);
-                return Answer {
+                return Response {
                     header,
                     body: reader.rest(),
                     events,
@@ -93,7 +93,7 @@ impl Asked {
         );
     }
 
-    fn set(&mut self, path: &str) -> Answer {
+    fn set(&mut self, path: &str) -> Response {
         let body = SetDataRequest {
             path: path.into(),
             data: None,
@@ -102,7 +102,7 @@ impl Asked {
         self.call(OpCode::SET_DATA, &body)
     }
 
-    fn multi(&mut self, ops: Vec<MultiOp<'_>>) -> Answer {
+    fn multi(&mut self, ops: Vec<MultiOp<'_>>) -> Response {
         self.call(OpCode::MULTI, &MultiRequest { ops })
     }
 }
@@ -132,31 +132,28 @@ fn unreadable() -> Acl {
 }
 
 #[test]
-fn create2_in_a_multi() {
-    let mut asked = Asked::start();
-    let answer = asked.multi(vec![MultiOp::Create2(create("/a", Acl::open_unsafe(), 0))]);
-    let response = MultiResponse::decode(&mut Reader::new(&answer.body, "MultiResponse")).unwrap();
+fn create2_in_multi_returns_stat_since_3_9() {
+    let mut fixture = Fixture::start();
+    let reply = fixture.multi(vec![MultiOp::Create2(create("/a", Acl::open_unsafe(), 0))]);
+    let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
     match &response.results[..] {
-        [MultiResult::Create(path)] if asked.is_38() => assert_eq!(path.as_str(), Some("/a")),
-        [MultiResult::Create2(path, stat)] if !asked.is_38() => {
-            assert_eq!(
-                (path.as_str(), stat.czxid),
-                (Some("/a"), answer.header.zxid)
-            );
+        [MultiResult::Create(path)] if fixture.is_38() => assert_eq!(path.as_str(), Some("/a")),
+        [MultiResult::Create2(path, stat)] if !fixture.is_38() => {
+            assert_eq!((path.as_str(), stat.czxid), (Some("/a"), reply.header.zxid));
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn bad_flags_in_a_multi() {
-    let mut asked = Asked::start();
-    let answer = asked.multi(vec![MultiOp::Create(create("/a", Acl::open_unsafe(), 7))]);
-    if asked.target.kind() == Kind::Apache39 {
-        assert_eq!(answer.header.err, ErrorCode::MARSHALLING_ERROR);
+fn bad_create_flags_in_multi_are_marshalling_error_only_on_apache_3_9() {
+    let mut fixture = Fixture::start();
+    let reply = fixture.multi(vec![MultiOp::Create(create("/a", Acl::open_unsafe(), 7))]);
+    if fixture.target.kind() == Kind::Apache39 {
+        assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
     } else {
         let response =
-            MultiResponse::decode(&mut Reader::new(&answer.body, "MultiResponse")).unwrap();
+            MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
         assert_eq!(
             response.results,
             [MultiResult::Error(ErrorCode::BAD_ARGUMENTS)]
@@ -165,67 +162,70 @@ fn bad_flags_in_a_multi() {
 }
 
 #[test]
-fn exists_of_an_unreadable_node() {
-    let mut asked = Asked::start();
-    asked.create("/a", unreadable());
-    let expected = if asked.is_38() {
+fn exists_requires_read_permission_since_3_9() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", unreadable());
+    let expected = if fixture.is_38() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_AUTH
     };
-    assert_eq!(asked.err(OpCode::EXISTS, &read("/a", false)), expected);
+    assert_eq!(fixture.err(OpCode::EXISTS, &read("/a", false)), expected);
 }
 
 #[test]
-fn events_of_an_unreadable_node() {
-    let mut asked = Asked::start();
-    asked.create("/a", unreadable());
+fn recursive_watch_skips_events_of_unreadable_node() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", unreadable());
     let body = AddWatchRequest {
         path: "/a".into(),
         mode: AddWatchMode::PERSISTENT_RECURSIVE,
     };
-    assert_eq!(asked.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
+    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
     // The sources of 3.8.0 send it; Debian's 3.8.0 carries the filter of 3.8.4.
-    assert_eq!(asked.set("/a").events.len(), 0);
+    assert_eq!(fixture.set("/a").events.len(), 0);
 }
 
 #[test]
-fn the_zxid_of_a_notification() {
-    let mut asked = Asked::start();
-    asked.create("/a", Acl::open_unsafe());
+fn notification_carries_zxid_since_3_9() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", Acl::open_unsafe());
     assert_eq!(
-        asked.err(OpCode::GET_DATA, &read("/a", true)),
+        fixture.err(OpCode::GET_DATA, &read("/a", true)),
         ErrorCode::OK
     );
-    let answer = asked.set("/a");
-    let expected = if asked.is_38() {
+    let reply = fixture.set("/a");
+    let expected = if fixture.is_38() {
         -1
     } else {
-        answer.header.zxid.0
+        reply.header.zxid.0
     };
-    assert_eq!(answer.events[0].0.zxid.0, expected);
+    assert_eq!(reply.events[0].0.zxid.0, expected);
 }
 
 #[test]
-fn a_persistent_and_a_one_shot_watch_on_one_path() {
-    let mut asked = Asked::start();
-    asked.create("/a", Acl::open_unsafe());
+fn persistent_watch_survives_oneshot_on_same_path_since_3_9() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", Acl::open_unsafe());
     let body = AddWatchRequest {
         path: "/a".into(),
         mode: AddWatchMode::PERSISTENT,
     };
-    assert_eq!(asked.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
+    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
     assert_eq!(
-        asked.err(OpCode::GET_DATA, &read("/a", true)),
+        fixture.err(OpCode::GET_DATA, &read("/a", true)),
         ErrorCode::OK
     );
-    assert_eq!(asked.set("/a").events.len(), 1);
-    assert_eq!(asked.set("/a").events.len(), usize::from(!asked.is_38()));
+    assert_eq!(fixture.set("/a").events.len(), 1);
+    assert_eq!(
+        fixture.set("/a").events.len(),
+        usize::from(!fixture.is_38())
+    );
 }
 
 #[test]
-fn watcher_types_of_persistent_watches() {
-    let mut asked = Asked::start();
+fn persistent_watcher_types_are_supported_since_3_9() {
+    let mut fixture = Fixture::start();
     for (mode, code) in [
         (AddWatchMode::PERSISTENT, 4),
         (AddWatchMode::PERSISTENT_RECURSIVE, 5),
@@ -234,109 +234,112 @@ fn watcher_types_of_persistent_watches() {
             path: "/a".into(),
             mode,
         };
-        assert_eq!(asked.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
+        assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
         let body = WatcherTypeRequest {
             path: "/a".into(),
             watcher_type: WatcherType(code),
         };
-        let expected = if asked.is_38() {
+        let expected = if fixture.is_38() {
             ErrorCode::MARSHALLING_ERROR
         } else {
             ErrorCode::OK
         };
-        assert_eq!(asked.err(OpCode::CHECK_WATCHES, &body), expected);
-        assert_eq!(asked.err(OpCode::REMOVE_WATCHES, &body), expected);
+        assert_eq!(fixture.err(OpCode::CHECK_WATCHES, &body), expected);
+        assert_eq!(fixture.err(OpCode::REMOVE_WATCHES, &body), expected);
     }
 }
 
 #[test]
-fn removing_a_data_watch_where_there_is_a_persistent_one() {
-    let mut asked = Asked::start();
+fn removing_data_watch_ignores_persistent_watch_since_3_9() {
+    let mut fixture = Fixture::start();
     let body = AddWatchRequest {
         path: "/a".into(),
         mode: AddWatchMode::PERSISTENT,
     };
-    assert_eq!(asked.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
+    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
     let body = WatcherTypeRequest {
         path: "/a".into(),
         watcher_type: WatcherType(2),
     };
-    let expected = if asked.is_38() {
+    let expected = if fixture.is_38() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_WATCHER
     };
-    assert_eq!(asked.err(OpCode::REMOVE_WATCHES, &body), expected);
+    assert_eq!(fixture.err(OpCode::REMOVE_WATCHES, &body), expected);
 }
 
 #[test]
-fn checking_for_the_watch_of_another_connection() {
-    let mut asked = Asked::start();
-    asked.create("/a", Acl::open_unsafe());
-    let (mut other, _) = RawConnection::session(asked.target.addr(), 60_000).unwrap();
+fn check_watches_ignores_other_connections_since_3_9() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", Acl::open_unsafe());
+    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
     let Reply { header, .. } = other.call(OpCode::GET_DATA, &read("/a", true)).unwrap();
     assert_eq!(header.err, ErrorCode::OK);
     let body = WatcherTypeRequest {
         path: "/a".into(),
         watcher_type: WatcherType::ANY,
     };
-    let expected = if asked.is_38() {
+    let expected = if fixture.is_38() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_WATCHER
     };
-    assert_eq!(asked.err(OpCode::CHECK_WATCHES, &body), expected);
+    assert_eq!(fixture.err(OpCode::CHECK_WATCHES, &body), expected);
     assert_eq!(
-        asked.err(OpCode::REMOVE_WATCHES, &body),
+        fixture.err(OpCode::REMOVE_WATCHES, &body),
         ErrorCode::NO_WATCHER
     );
 }
 
 /// No difference for create, which makes a container there on all; 3.8.0 has the reverse for createContainer as well.
 #[test]
-fn container_flags_in_a_multi() {
-    let mut asked = Asked::start();
-    let answer = asked.multi(vec![
+fn flagless_create_container_in_multi_returns_stat_since_3_9() {
+    let mut fixture = Fixture::start();
+    let reply = fixture.multi(vec![
         MultiOp::Create(create("/a", Acl::open_unsafe(), 4)),
         MultiOp::CreateContainer(create("/b", Acl::open_unsafe(), 0)),
     ]);
-    let response = MultiResponse::decode(&mut Reader::new(&answer.body, "MultiResponse")).unwrap();
+    let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
     match &response.results[..] {
-        [MultiResult::Create2(..), MultiResult::Create(_)] if asked.is_38() => {}
-        [MultiResult::Create2(..), MultiResult::Create2(..)] if !asked.is_38() => {}
+        [MultiResult::Create2(..), MultiResult::Create(_)] if fixture.is_38() => {}
+        [MultiResult::Create2(..), MultiResult::Create2(..)] if !fixture.is_38() => {}
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_check_outside_a_multi() {
-    let mut asked = Asked::start();
+fn check_outside_multi_is_unimplemented_since_3_9() {
+    let mut fixture = Fixture::start();
     let body = CheckVersionRequest {
         path: "/".into(),
         version: -1,
     };
-    asked.connection.send(OpCode::CHECK, &body).unwrap();
-    if asked.is_38() {
-        assert_eq!(asked.connection.receive(A_WHILE), Received::TimedOut);
+    fixture.connection.send(OpCode::CHECK, &body).unwrap();
+    if fixture.is_38() {
+        assert_eq!(
+            fixture.connection.receive(SILENCE_TIMEOUT),
+            Received::TimedOut
+        );
         return;
     }
-    let Received::Frame(frame) = asked.connection.receive(WAIT_TIMEOUT) else {
+    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
         panic!("no answer")
     };
     let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
     assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
-    assert_eq!(asked.connection.receive(WAIT_TIMEOUT), Received::Closed);
+    assert_eq!(fixture.connection.receive(WAIT_TIMEOUT), Received::Closed);
 }
 
 #[test]
-fn a_persistent_watch_on_no_path() {
-    let mut asked = Asked::start();
+fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
+    let mut fixture = Fixture::start();
     let body = AddWatchRequest {
         path: Ustring::null(),
         mode: AddWatchMode::PERSISTENT,
     };
-    let err = asked.err(OpCode::ADD_WATCH, &body);
-    match asked.target.kind() {
+    let err = fixture.err(OpCode::ADD_WATCH, &body);
+    match fixture.target.kind() {
         // The sources of 3.8.0 refuse it; Debian's 3.8.0 stores null, as 3.9 does.
         Kind::Apache | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
         Kind::Embedded | Kind::Ensemble | Kind::LeaderChurn => {
@@ -349,41 +352,41 @@ fn a_persistent_watch_on_no_path() {
 }
 
 #[test]
-fn the_zxid_of_a_write_that_cannot_be_read() {
-    let mut asked = Asked::start();
-    let before = asked
+fn malformed_write_consumes_zxid_only_on_3_8() {
+    let mut fixture = Fixture::start();
+    let before = fixture
         .call(
             OpCode::SYNC,
             &Request::Unknown(Bytes::from_static(b"\0\0\0\x01/")),
         )
         .header
         .zxid;
-    let answer = asked.call(
+    let reply = fixture.call(
         OpCode::DELETE,
         &Request::Unknown(Bytes::from_static(b"\0\0\0\x09/")),
     );
-    assert_eq!(answer.header.err, ErrorCode::MARSHALLING_ERROR);
-    let spent = answer.header.zxid.0 - before.0;
-    assert_eq!(spent, i64::from(asked.is_38()));
+    assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
+    let zxids_used = reply.header.zxid.0 - before.0;
+    assert_eq!(zxids_used, i64::from(fixture.is_38()));
 }
 
 // From here on: hazards of Apache ZooKeeper. It is asked only where that ends nobody but the asking connection.
 
 #[test]
-fn delete_container_from_a_client() {
-    let mut asked = Asked::start();
-    asked.create("/a", Acl::open_unsafe());
-    if asked.target.kind() == Kind::Apache39 {
+fn delete_container_from_client_is_rejected() {
+    let mut fixture = Fixture::start();
+    fixture.create("/a", Acl::open_unsafe());
+    if fixture.target.kind() == Kind::Apache39 {
         return;
     }
     let mut body = BytesMut::new();
     zk_proto::jute::put_ustring(&mut body, Some("/a"));
     let request = Request::Unknown(body.freeze());
-    asked
+    fixture
         .connection
         .send(OpCode::DELETE_CONTAINER, &request)
         .unwrap();
-    let Received::Frame(frame) = asked.connection.receive(WAIT_TIMEOUT) else {
+    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
         panic!("no answer")
     };
     let err = ReplyHeader::decode(&mut Reader::new(&frame, "reply"))
@@ -393,7 +396,7 @@ fn delete_container_from_a_client() {
         [ErrorCode::BAD_ARGUMENTS, ErrorCode::UNIMPLEMENTED].contains(&err),
         "{err:?}"
     );
-    let (mut other, _) = RawConnection::session(asked.target.addr(), 60_000).unwrap();
+    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
     let Reply { header, .. } = other.call(OpCode::EXISTS, &read("/a", false)).unwrap();
     assert_eq!(
         header.err,
@@ -403,9 +406,9 @@ fn delete_container_from_a_client() {
 }
 
 #[test]
-fn the_poison_transaction() {
-    let mut asked = Asked::start();
-    if !asked.is_ours() {
+fn create_ttl_with_non_ttl_flags_is_rejected() {
+    let mut fixture = Fixture::start();
+    if !fixture.is_ours() {
         return;
     }
     for flags in 0..5 {
@@ -418,12 +421,12 @@ fn the_poison_transaction() {
                 ttl,
             };
             assert_eq!(
-                asked.err(OpCode::CREATE_TTL, &request),
+                fixture.err(OpCode::CREATE_TTL, &request),
                 ErrorCode::BAD_ARGUMENTS
             );
-            let answer = asked.multi(vec![MultiOp::CreateTtl(request)]);
+            let reply = fixture.multi(vec![MultiOp::CreateTtl(request)]);
             let response =
-                MultiResponse::decode(&mut Reader::new(&answer.body, "MultiResponse")).unwrap();
+                MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
             assert_eq!(
                 response.results,
                 [MultiResult::Error(ErrorCode::BAD_ARGUMENTS)]
@@ -431,67 +434,67 @@ fn the_poison_transaction() {
         }
     }
     // It is still there, also after a restart.
-    asked.target.kill().unwrap();
-    asked.target.restart().unwrap();
-    let (mut other, _) = RawConnection::session(asked.target.addr(), 60_000).unwrap();
+    fixture.target.kill().unwrap();
+    fixture.target.restart().unwrap();
+    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
     let Reply { header, .. } = other.call(OpCode::EXISTS, &read("/a", false)).unwrap();
     assert_eq!(header.err, ErrorCode::NO_NODE);
 }
 
 #[test]
-fn create_session_from_a_client() {
-    let mut asked = Asked::start();
-    if !asked.is_ours() {
+fn create_session_from_client_is_rejected() {
+    let mut fixture = Fixture::start();
+    if !fixture.is_ours() {
         return;
     }
-    asked
+    fixture
         .connection
         .send(
             OpCode::CREATE_SESSION,
             &Request::Unknown(Bytes::from_static(&[0, 0, 0x75, 0x30])),
         )
         .unwrap();
-    let Received::Frame(frame) = asked.connection.receive(WAIT_TIMEOUT) else {
+    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
         panic!("no answer")
     };
     let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
     assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
-    assert_eq!(asked.connection.receive(WAIT_TIMEOUT), Received::Closed);
+    assert_eq!(fixture.connection.receive(WAIT_TIMEOUT), Received::Closed);
 }
 
 #[test]
-fn attaching_with_a_wrong_password() {
-    let mut asked = Asked::start();
+fn wrong_session_password_disconnects_owner_only_on_apache() {
+    let mut fixture = Fixture::start();
     let request = ConnectRequest {
         timeout: 60_000,
-        session_id: asked.session.session_id,
+        session_id: fixture.session.session_id,
         passwd: Password(Some(Bytes::from_static(&[1; 16]))),
         read_only: Some(false),
         ..ConnectRequest::default()
     };
-    let response = RawConnection::open(asked.target.addr())
+    let response = RawConnection::open(fixture.target.addr())
         .unwrap()
         .connect(&request)
         .unwrap()
         .unwrap();
     assert!(response.timeout <= 0 && response.session_id.0 == 0);
     // What was closed may still take bytes, and says so when it is read.
-    drop(asked.connection.send_bytes(&raw::ping()));
-    let answer = asked.connection.receive(WAIT_TIMEOUT);
+    drop(fixture.connection.send_bytes(&raw::ping()));
+    let reply = fixture.connection.receive(WAIT_TIMEOUT);
     assert_eq!(
-        matches!(answer, Received::Frame(_)),
-        asked.is_ours(),
-        "the rightful connection: {answer:?}"
+        matches!(reply, Received::Frame(_)),
+        fixture.is_ours(),
+        "the rightful connection: {reply:?}"
     );
 }
 
 #[test]
-fn session_passwords() {
-    let asked = Asked::start();
-    let passwd = asked.session.passwd.as_bytes();
+fn session_password_is_predictable_only_on_apache() {
+    let fixture = Fixture::start();
+    let passwd = fixture.session.passwd.as_bytes();
     assert_eq!(passwd.len(), Password::LENGTH);
-    let guessed = java_password(asked.session.session_id.0);
-    assert_eq!(passwd != guessed, asked.is_ours());
+    let derived = java_password(fixture.session.session_id.0);
+    assert_eq!(passwd != derived, fixture.is_ours());
 }
 
 /// The password that Java derives from a session id, and anyone else can.
@@ -499,10 +502,10 @@ fn java_password(id: i64) -> [u8; 16] {
     const MASK: u64 = (1 << 48) - 1;
     let mut state = (id.cast_unsigned() ^ 0xB341_5C00 ^ 0x5_DEEC_E66D) & MASK;
     let mut bytes = [0; 16];
-    for word in bytes.chunks_exact_mut(4) {
+    for chunk in bytes.chunks_exact_mut(4) {
         state = (state.wrapping_mul(0x5_DEEC_E66D).wrapping_add(0xB)) & MASK;
         let bits = u32::try_from(state >> 16).unwrap();
-        word.copy_from_slice(&bits.to_le_bytes());
+        chunk.copy_from_slice(&bits.to_le_bytes());
     }
     bytes
 }

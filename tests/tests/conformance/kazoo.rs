@@ -21,7 +21,7 @@ use zk_recipes::{
 
 #[test]
 #[ignore = "needs kazoo"]
-fn kazoo_finds_nothing_to_complain_about() {
+fn kazoo_checks_pass() {
     let python = python::with_kazoo().unwrap();
     let target = Target::start(Options::default()).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_judge.py");
@@ -31,11 +31,11 @@ fn kazoo_finds_nothing_to_complain_about() {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    println!("{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    println!("{stdout}");
     assert!(
-        output.status.success() && said.contains("6 of 6 checks passed"),
-        "{said}{}",
+        output.status.success() && stdout.contains("6 of 6 checks passed"),
+        "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
 }
@@ -43,7 +43,7 @@ fn kazoo_finds_nothing_to_complain_about() {
 /// kazoo's counter as it is with `support_curator`: both add to one number.
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn a_counter_of_kazoo_is_an_atomic_integer() {
+async fn atomic_integer_interoperates_with_kazoo_counter() {
     const ADD: &str = "import sys; from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
 counter = zk.Counter('/counter', support_curator=True); counter += -7; print(counter.value); zk.stop()";
@@ -61,8 +61,8 @@ counter = zk.Counter('/counter', support_curator=True); counter += -7; print(cou
     let client = connect(addr, LONG_SESSION).await;
     let number = DistributedAtomicInteger::new(&client, "/counter").unwrap();
     assert_eq!(number.add(5).await.unwrap(), 5);
-    let theirs = tokio::task::spawn_blocking(add).await.unwrap();
-    assert_eq!(theirs.trim(), "-2");
+    let output = tokio::task::spawn_blocking(add).await.unwrap();
+    assert_eq!(output.trim(), "-2");
     client.sync("/counter").await.unwrap();
     assert_eq!(number.increment().await.unwrap(), -1);
 }
@@ -70,16 +70,16 @@ counter = zk.Counter('/counter', support_curator=True); counter += -7; print(cou
 /// A script that works with `zk`, a client of kazoo. It says what it has done with `print`, and goes on when it is told to, after `input()`.
 struct Script {
     lines: Lines<BufReader<ChildStdout>>,
-    commands: ChildStdin,
+    stdin: ChildStdin,
     child: Child,
 }
 
 impl Script {
-    fn start(python: &str, target: &Target, work: &str) -> Self {
+    fn start(python: &str, target: &Target, body: &str) -> Self {
         let script = format!(
             "import sys; from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
-{work}
+{body}
 zk.stop()"
         );
         let mut child = tokio::process::Command::new(python)
@@ -91,21 +91,21 @@ zk.stop()"
             .unwrap();
         Self {
             lines: BufReader::new(child.stdout.take().unwrap()).lines(),
-            commands: child.stdin.take().unwrap(),
+            stdin: child.stdin.take().unwrap(),
             child,
         }
     }
 
-    async fn says(&mut self, wanted: &str) {
+    async fn expect_line(&mut self, expected: &str) {
         let line = with_timeout(self.lines.next_line()).await.unwrap();
-        assert_eq!(line.as_deref(), Some(wanted));
+        assert_eq!(line.as_deref(), Some(expected));
     }
 
-    async fn go_on(&mut self) {
-        self.commands.write_all(b"\n").await.unwrap();
+    async fn resume(&mut self) {
+        self.stdin.write_all(b"\n").await.unwrap();
     }
 
-    async fn ends(mut self) {
+    async fn wait_exit(mut self) {
         let status = with_timeout(self.child.wait()).await.unwrap();
         assert!(status.success(), "{status}");
     }
@@ -113,8 +113,8 @@ zk.stop()"
 
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn a_mutex_and_the_readers_of_kazoo_wait_for_each_other() {
-    const WORK: &str = "lock = zk.ReadLock('/rw')
+async fn mutex_and_kazoo_read_lock_exclude_each_other() {
+    const SCRIPT: &str = "lock = zk.ReadLock('/rw')
 for _ in range(2):
     lock.acquire(); print('reads')
     input(); lock.release()";
@@ -126,67 +126,67 @@ for _ in range(2):
         .extra_lock_name("__rlock__")
         .build()
         .unwrap();
-    let mut reader = Script::start(&python, &target, WORK);
-    reader.says("reads").await;
+    let mut reader = Script::start(&python, &target, SCRIPT);
+    reader.expect_line("reads").await;
     client.sync("/rw").await.unwrap();
     assert!(writer.try_acquire().await.unwrap().is_none());
-    let both_are_there = async |what| {
+    let wait_two_contenders = async |what| {
         eventually(what, WAIT_TIMEOUT, async || {
             let children = client.get_children("/rw").await.unwrap();
             (children.names.len() == 2).then_some(())
         })
         .await;
     };
-    let lets_go = async {
+    let release_reader = async {
         // Else it could be back before the writer has its place.
-        both_are_there("the writer waits").await;
-        reader.go_on().await;
+        wait_two_contenders("the writer waits").await;
+        reader.resume().await;
     };
-    let ((), written) = tokio::join!(lets_go, with_timeout(writer.acquire()));
-    both_are_there("the reader comes back").await;
+    let ((), write_guard) = tokio::join!(release_reader, with_timeout(writer.acquire()));
+    wait_two_contenders("the reader comes back").await;
     {
-        let mut reads = std::pin::pin!(reader.says("reads"));
+        let mut reads = std::pin::pin!(reader.expect_line("reads"));
         let early = tokio::time::timeout(Duration::from_millis(100), &mut reads).await;
         assert!(early.is_err(), "it reads beside the writer");
-        written.unwrap().release().await.unwrap();
+        write_guard.unwrap().release().await.unwrap();
         reads.await;
     }
-    reader.go_on().await;
-    reader.ends().await;
+    reader.resume().await;
+    reader.wait_exit().await;
 }
 
 /// Its `Lock` waits for nodes of its own names only, and so does our mutex.
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn a_mutex_with_curators_names_is_refused_where_kazoo_holds_a_lock() {
-    const WORK: &str = "lock = zk.Lock('/lock')
+async fn default_mutex_reports_conflict_with_kazoo_lock() {
+    const SCRIPT: &str = "lock = zk.Lock('/lock')
 lock.acquire(); print('holds')
 input(); lock.release()";
     let python = python::with_kazoo().unwrap();
     let target = Target::start_async(Options::default()).await.unwrap();
     let client = connect(target.addr(), LONG_SESSION).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
-    let kazoos = InterProcessMutex::builder(&client, "/lock").lock_name("__lock__");
-    let kazoos = kazoos.build().unwrap();
-    let mut lock = Script::start(&python, &target, WORK);
-    lock.says("holds").await;
+    let kazoo_compatible = InterProcessMutex::builder(&client, "/lock").lock_name("__lock__");
+    let kazoo_compatible = kazoo_compatible.build().unwrap();
+    let mut lock = Script::start(&python, &target, SCRIPT);
+    lock.expect_line("holds").await;
     client.sync("/lock").await.unwrap();
-    let refused = with_timeout(mutex.acquire()).await.unwrap_err();
+    let error = with_timeout(mutex.acquire()).await.unwrap_err();
     assert!(
-        matches!(refused.kind(), ErrorKind::RecipeConflict { .. }),
-        "{refused}"
+        matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
+        "{error}"
     );
-    assert!(kazoos.try_acquire().await.unwrap().is_none());
-    let (_, acquired) = tokio::join!(lock.go_on(), with_timeout(kazoos.acquire()));
+    assert!(kazoo_compatible.try_acquire().await.unwrap().is_none());
+    let (_, acquired) = tokio::join!(lock.resume(), with_timeout(kazoo_compatible.acquire()));
     acquired.unwrap().release().await.unwrap();
-    lock.ends().await;
+    lock.wait_exit().await;
     drop(with_timeout(mutex.acquire()).await.unwrap());
 }
 
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn barriers_of_kazoo_are_ours() {
-    const WORK: &str = "barrier = zk.Barrier('/barrier')
+async fn barriers_interoperate_with_kazoo() {
+    const SCRIPT: &str = "barrier = zk.Barrier('/barrier')
 barrier.create(); print('set')
 input(); barrier.remove()
 both = zk.DoubleBarrier('/both', 2)
@@ -196,16 +196,16 @@ both.leave(); print('left')";
     let target = Target::start_async(Options::default()).await.unwrap();
     let client = connect(target.addr(), LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();
-    let both = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
-    let mut theirs = Script::start(&python, &target, WORK);
-    theirs.says("set").await;
+    let double_barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
+    let mut kazoo = Script::start(&python, &target, SCRIPT);
+    kazoo.expect_line("set").await;
     client.sync("/barrier").await.unwrap();
     assert!(!barrier.wait_timeout(Duration::ZERO).await.unwrap());
-    theirs.go_on().await;
+    kazoo.resume().await;
     with_timeout(barrier.wait()).await.unwrap();
-    let inside = with_timeout(both.enter()).await.unwrap();
-    theirs.says("inside").await;
-    with_timeout(inside.leave()).await.unwrap();
-    theirs.says("left").await;
-    theirs.ends().await;
+    let guard = with_timeout(double_barrier.enter()).await.unwrap();
+    kazoo.expect_line("inside").await;
+    with_timeout(guard.leave()).await.unwrap();
+    kazoo.expect_line("left").await;
+    kazoo.wait_exit().await;
 }

@@ -39,28 +39,28 @@ macro_rules! check {
     };
     (@all $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            first_come_first_served
-            those_behind_a_cancelled_waiter_move_up
-            curator_604_a_waiter_whose_session_ends_queues_again_at_the_back
-            a_waiter_keeps_its_place_through_lost_connections
-            curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for
+            grants_are_fifo
+            cancelled_waiter_is_skipped
+            curator_604_waiter_requeues_at_back_after_session_expiry
+            waiter_keeps_position_across_reconnects
+            curator_527_predecessor_deleted_before_watch_does_not_block
         ]);
         check!(@each $recipe, "multi_thread", [
-            curator_376_one_instance_hammered_from_many_tasks
+            curator_376_shared_instance_is_exclusive_across_tasks
         ]);
     };
     (@guarded $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            a_limited_wait_ends_and_leaves_nothing
-            a_free_lock_is_got_with_no_time_to_wait
-            of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_when_they_say_so
-            a_closed_client_ends_holds_and_waits
-            curator_206_a_partition_longer_than_the_session_is_a_loss
-            fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins
+            acquire_timeout_expires_and_removes_node
+            zero_timeout_acquires_free_lock
+            concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes
+            closing_client_fails_holder_and_waiters
+            curator_206_partition_longer_than_session_timeout_loses_lock
+            fs_k3_partitioned_holder_stops_work_before_next_holder_starts
             fs_r7_one_release_wakes_one_of_two_hundred
         ]);
         check!(@each $recipe, "multi_thread", [
-            random_schedules_never_let_two_in
+            random_schedules_preserve_mutual_exclusion
         ]);
     };
     (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
@@ -83,9 +83,9 @@ check! {
 }
 
 /// Each grant has a greater token than the one before.
-async fn first_come_first_served<R: ExclusiveRecipe>() {
+async fn grants_are_fifo<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("fifo").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let mut clients = Vec::new();
     for _ in 0..4 {
         clients.push(fixture.client().await);
@@ -99,15 +99,21 @@ async fn first_come_first_served<R: ExclusiveRecipe>() {
     }
     // Two contenders on one session are two contenders.
     waiting.push(spawn_contender::<R>(&clients[0], &fixture.path).await);
-    let queue = synced_contender_sessions::<R>(&watcher, &fixture.path).await;
+    let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
     assert_eq!(queue.len(), 5);
-    for (place, waiter) in waiting.into_iter().enumerate() {
+    for (position, waiter) in waiting.into_iter().enumerate() {
         assert!(!waiter.is_finished());
         let token = held.fencing_token();
-        assert_eq!(queue[place], held.session_id());
-        watcher.sync(&fixture.path).await.unwrap();
-        let participants = R::on(&watcher, &fixture.path).participants().await.unwrap();
-        let holders: Vec<_> = participants.iter().filter(|one| one.is_holder()).collect();
+        assert_eq!(queue[position], held.session_id());
+        observer.sync(&fixture.path).await.unwrap();
+        let participants = R::on(&observer, &fixture.path)
+            .participants()
+            .await
+            .unwrap();
+        let holders: Vec<_> = participants
+            .iter()
+            .filter(|participant| participant.is_holder())
+            .collect();
         assert_eq!(holders.len(), 1, "{participants:?}");
         assert_eq!(holders[0].session, held.session_id());
         held.release().await.unwrap();
@@ -115,10 +121,10 @@ async fn first_come_first_served<R: ExclusiveRecipe>() {
         assert!(held.fencing_token() > token && held.is_held());
     }
     held.release().await.unwrap();
-    wait_clean::<R>(&fixture, &watcher).await;
+    wait_clean::<R>(&fixture, &observer).await;
 }
 
-async fn a_limited_wait_ends_and_leaves_nothing<R: ExclusiveRecipe + TimedRecipe>() {
+async fn acquire_timeout_expires_and_removes_node<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("timeout").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -142,7 +148,7 @@ async fn a_limited_wait_ends_and_leaves_nothing<R: ExclusiveRecipe + TimedRecipe
 }
 
 /// A limit is for the wait behind others, not for the requests that it takes to find that there are none.
-async fn a_free_lock_is_got_with_no_time_to_wait<R: ExclusiveRecipe + TimedRecipe>() {
+async fn zero_timeout_acquires_free_lock<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("no-time").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -168,7 +174,7 @@ async fn a_free_lock_is_got_with_no_time_to_wait<R: ExclusiveRecipe + TimedRecip
     wait_clean::<R>(&fixture, &client).await;
 }
 
-async fn of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_when_they_say_so<
+async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
     let fixture = fixture::<R>("try-race").await;
@@ -176,9 +182,9 @@ async fn of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_whe
     for _ in 0..6 {
         recipes.push(R::on(&fixture.client().await, &fixture.path));
     }
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     for _ in 0..10 {
-        let tries: Vec<_> = recipes
+        let attempts: Vec<_> = recipes
             .iter()
             .map(|recipe| {
                 let recipe = recipe.clone();
@@ -186,12 +192,12 @@ async fn of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_whe
             })
             .collect();
         let mut won = Vec::new();
-        for attempt in tries {
+        for attempt in attempts {
             won.extend(with_timeout(attempt).await.unwrap());
         }
         assert!(won.len() <= 1);
         assert_eq!(
-            synced_contender_sessions::<R>(&watcher, &fixture.path)
+            synced_contender_sessions::<R>(&observer, &fixture.path)
                 .await
                 .len(),
             won.len()
@@ -203,7 +209,7 @@ async fn of_many_immediate_attempts_at_most_one_wins_and_the_others_are_gone_whe
 }
 
 /// A waiter that gives up is passed over.
-async fn those_behind_a_cancelled_waiter_move_up<R: ExclusiveRecipe>() {
+async fn cancelled_waiter_is_skipped<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("pass-over").await;
     let client = fixture.client().await;
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
@@ -225,7 +231,7 @@ async fn those_behind_a_cancelled_waiter_move_up<R: ExclusiveRecipe>() {
     wait_clean::<R>(&fixture, &client).await;
 }
 
-async fn a_closed_client_ends_holds_and_waits<R: ExclusiveRecipe + TimedRecipe>() {
+async fn closing_client_fails_holder_and_waiters<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("closed").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -254,27 +260,27 @@ async fn a_closed_client_ends_holds_and_waits<R: ExclusiveRecipe + TimedRecipe>(
 }
 
 /// Exclusion and order under random schedules: holds, cancellations, drops, immediate and limited attempts.
-async fn random_schedules_never_let_two_in<R: ExclusiveRecipe + TimedRecipe>() {
+async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("random").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let seed = testkit::seed();
-    let inside = Arc::new(AtomicUsize::new(0));
-    let highest = Arc::new(std::sync::Mutex::new(None));
+    let holders = Arc::new(AtomicUsize::new(0));
+    let last_token = Arc::new(std::sync::Mutex::new(None));
     let mut tasks = Vec::new();
     for number in 0..8u64 {
         let recipe = R::on(&fixture.client().await, &fixture.path);
-        let (inside, highest) = (Arc::clone(&inside), Arc::clone(&highest));
+        let (holders, last_token) = (Arc::clone(&holders), Arc::clone(&last_token));
         tasks.push(tokio::spawn(async move {
-            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
             for _ in 0..25 {
-                let guard = match random.u8(..4) {
+                let guard = match rng.u8(..4) {
                     0 => recipe.try_acquire().await.unwrap(),
                     1 => {
-                        let limit = Duration::from_micros(random.u64(..20_000));
-                        recipe.acquire_timeout(limit).await.unwrap()
+                        let timeout = Duration::from_micros(rng.u64(..20_000));
+                        recipe.acquire_timeout(timeout).await.unwrap()
                     }
                     2 => {
-                        let polls = random.usize(1..12);
+                        let polls = rng.usize(1..12);
                         drop_after(recipe.acquire(), polls)
                             .await
                             .transpose()
@@ -284,22 +290,22 @@ async fn random_schedules_never_let_two_in<R: ExclusiveRecipe + TimedRecipe>() {
                 };
                 let Some(guard) = guard else { continue };
                 assert_eq!(
-                    inside.fetch_add(1, Ordering::SeqCst),
+                    holders.fetch_add(1, Ordering::SeqCst),
                     0,
                     "two hold; seed {seed}"
                 );
                 let token = guard.fencing_token();
-                let before = highest.lock().unwrap().replace(token);
+                let before = last_token.lock().unwrap().replace(token);
                 assert!(
                     before < Some(token),
                     "token {token} after {before:?}; seed {seed}"
                 );
-                for _ in 0..random.u8(..4) {
+                for _ in 0..rng.u8(..4) {
                     tokio::task::yield_now().await;
                 }
                 assert!(guard.is_held());
-                inside.fetch_sub(1, Ordering::SeqCst);
-                if random.bool() {
+                holders.fetch_sub(1, Ordering::SeqCst);
+                if rng.bool() {
                     drop(guard);
                 } else {
                     guard.release().await.unwrap();
@@ -313,11 +319,11 @@ async fn random_schedules_never_let_two_in<R: ExclusiveRecipe + TimedRecipe>() {
             .expect("no deadlock")
             .unwrap();
     }
-    wait_clean::<R>(&fixture, &watcher).await;
+    wait_clean::<R>(&fixture, &observer).await;
 }
 
 /// CURATOR-206, K3, T5: silence longer than the session. The holder learns it from its own clock, before the other holds.
-async fn curator_206_a_partition_longer_than_the_session_is_a_loss<
+async fn curator_206_partition_longer_than_session_timeout_loses_lock<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
     let fixture = fixture::<R>("partition").await;
@@ -339,9 +345,9 @@ async fn curator_206_a_partition_longer_than_the_session_is_a_loss<
         tokio::join!(guard.lost(), next)
     })
     .await;
-    let (next, held_meanwhile) = next;
+    let (next, still_held) = next;
     assert_eq!(lost, LossReason::SessionEnded);
-    assert!(!held_meanwhile, "two at once");
+    assert!(!still_held, "two at once");
     assert!(next.fencing_token() > token);
     let error = guard.release().await.unwrap_err();
     assert!(
@@ -356,12 +362,12 @@ async fn curator_206_a_partition_longer_than_the_session_is_a_loss<
 
 /// The holder's network falls silent, both ways or one. Its work ends before that of the next holder begins: the time in which
 /// two are at work is zero.
-async fn fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins<
+async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
     let fixture = fixture::<R>("two-at-work").await;
     let other = fixture.client().await;
-    for silent in [
+    for stalled in [
         &[Direction::ToServer, Direction::ToClient][..],
         &[Direction::ToClient],
     ] {
@@ -371,7 +377,7 @@ async fn fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins<
             .unwrap();
         let mut last_step = Instant::now();
         let work = guard.run(async {
-            for direction in silent {
+            for direction in stalled {
                 proxy.stall(*direction, true);
             }
             loop {
@@ -381,16 +387,16 @@ async fn fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins<
         });
         let recipe = R::on(&other, &fixture.path);
         let next = async { (recipe.acquire().await.unwrap(), Instant::now()) };
-        let (stopped, (next, began)) = with_timeout(async { tokio::join!(work, next) }).await;
+        let (stopped, (next, next_start)) = with_timeout(async { tokio::join!(work, next) }).await;
         assert!(
-            last_step < began,
+            last_step < next_start,
             "two at work for {:?}",
-            last_step.duration_since(began)
+            last_step.duration_since(next_start)
         );
         let stopped = stopped.unwrap_err();
         // Certainty comes later, unless the machine was busy with other things.
-        let is_unsafe = matches!(stopped.kind(), ErrorKind::MayHaveExpired);
-        assert!(is_unsafe || stopped.is_lost(), "{stopped}");
+        let may_have_expired = matches!(stopped.kind(), ErrorKind::MayHaveExpired);
+        assert!(may_have_expired || stopped.is_lost(), "{stopped}");
         assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
         next.release().await.unwrap();
     }
@@ -398,7 +404,7 @@ async fn fs_k3_work_in_a_partition_ends_before_that_of_the_next_holder_begins<
 
 /// CURATOR-604, CURATOR-498, C3, R4: a waiter whose session ends queues again at the back, and holds only a node of its new
 /// session.
-async fn curator_604_a_waiter_whose_session_ends_queues_again_at_the_back<R: ExclusiveRecipe>() {
+async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("expired-waiter").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -418,24 +424,27 @@ async fn curator_604_a_waiter_whose_session_ends_queues_again_at_the_back<R: Exc
     wait_contenders::<R>(&fixture, &holder, 3).await;
     let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
     fixture.kill_session(&client).await;
-    let again = eventually("queued again", WAIT_TIMEOUT, async || {
-        let now = synced_contender_sessions::<R>(&holder, &fixture.path).await;
-        (now.len() == 3 && now[1] == queue[2]).then(|| now[2])
+    let new_session = eventually("queued again", WAIT_TIMEOUT, async || {
+        let sessions = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+        (sessions.len() == 3 && sessions[1] == queue[2]).then(|| sessions[2])
     })
     .await;
-    assert!(!queue.contains(&again));
+    assert!(!queue.contains(&new_session));
     guard.release().await.unwrap();
     let second = with_timeout(second).await.unwrap().unwrap();
     assert!(!first.is_finished());
     second.release().await.unwrap();
     let first = with_timeout(first).await.unwrap().unwrap();
-    assert_eq!((first.session_id(), client.session_id()), (again, again));
+    assert_eq!(
+        (first.session_id(), client.session_id()),
+        (new_session, new_session)
+    );
     first.assert_node_exists(&client).await;
     first.release().await.unwrap();
     wait_clean::<R>(&fixture, &holder).await;
 }
 
-async fn a_waiter_keeps_its_place_through_lost_connections<R: ExclusiveRecipe>() {
+async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("place-kept").await;
     let holder = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -443,7 +452,7 @@ async fn a_waiter_keeps_its_place_through_lost_connections<R: ExclusiveRecipe>()
         .await
         .unwrap();
     let waiting = spawn_contender::<R>(&client, &fixture.path).await;
-    let behind = spawn_contender::<R>(&holder, &fixture.path).await;
+    let next_waiter = spawn_contender::<R>(&holder, &fixture.path).await;
     let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
     for _ in 0..5 {
         let accepted = proxy.accepted();
@@ -465,9 +474,9 @@ async fn a_waiter_keeps_its_place_through_lost_connections<R: ExclusiveRecipe>()
     guard.release().await.unwrap();
     proxy.refuse(false);
     let guard = with_timeout(waiting).await.unwrap().unwrap();
-    assert!(!behind.is_finished());
+    assert!(!next_waiter.is_finished());
     guard.release().await.unwrap();
-    with_timeout(behind)
+    with_timeout(next_waiter)
         .await
         .unwrap()
         .unwrap()
@@ -478,29 +487,29 @@ async fn a_waiter_keeps_its_place_through_lost_connections<R: ExclusiveRecipe>()
 
 /// R7: one release wakes one waiter, however many there are.
 pub(super) async fn fs_r7_one_release_wakes_one_of_two_hundred<R: TimedRecipe>() {
-    for limited in [false, true] {
-        one_release_wakes_one::<R>(limited).await;
+    for use_timeout in [false, true] {
+        one_release_wakes_one::<R>(use_timeout).await;
     }
 }
 
 /// With a limit for the wait, or without.
-async fn one_release_wakes_one<R: TimedRecipe>(limited: bool) {
-    const CROWD: usize = 200;
+async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
+    const WAITERS: usize = 200;
     let fixture = fixture::<R>("herd").await;
-    let watcher = fixture.client().await;
-    let recipe = R::on(&watcher, &fixture.path);
+    let observer = fixture.client().await;
+    let recipe = R::on(&observer, &fixture.path);
     // All that there is to hold.
     let mut held = VecDeque::new();
     while let Some(guard) = with_timeout(recipe.try_acquire()).await.unwrap() {
         held.push_back(guard);
     }
-    let (crowd, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (waiter_client, proxy) = fixture.proxied(LONG_SESSION).await;
     let (granted, mut grants) = mpsc::unbounded_channel();
     let mut waiting = JoinSet::new();
-    for _ in 0..CROWD {
-        let (recipe, granted) = (R::on(&crowd, &fixture.path), granted.clone());
+    for _ in 0..WAITERS {
+        let (recipe, granted) = (R::on(&waiter_client, &fixture.path), granted.clone());
         waiting.spawn(async move {
-            let guard = if limited {
+            let guard = if use_timeout {
                 recipe
                     .acquire_timeout(LONG_SESSION * 10)
                     .await
@@ -512,15 +521,15 @@ async fn one_release_wakes_one<R: TimedRecipe>(limited: bool) {
             granted.send(guard).unwrap();
         });
     }
-    wait_contenders::<R>(&fixture, &watcher, held.len() + CROWD).await;
+    wait_contenders::<R>(&fixture, &observer, held.len() + WAITERS).await;
     let requests = || {
         let requests = proxy.requests();
-        let counts = |op: &&OpCode| ![OpCode::PING, OpCode::SYNC].contains(op);
-        requests.iter().filter(counts).count()
+        let is_counted = |op: &&OpCode| ![OpCode::PING, OpCode::SYNC].contains(op);
+        requests.iter().filter(is_counted).count()
     };
     // Everybody has looked whom to wait for when all is answered and nobody asks any more.
     wait_stable("requests", async || {
-        crowd.sync(&fixture.path).await.unwrap();
+        waiter_client.sync(&fixture.path).await.unwrap();
         requests()
     })
     .await;
@@ -530,21 +539,19 @@ async fn one_release_wakes_one<R: TimedRecipe>(limited: bool) {
         held.push_back(with_timeout(grants.recv()).await.unwrap());
         // Whoever else was woken has asked something before this is answered a few times.
         for _ in 0..5 {
-            crowd.sync(&fixture.path).await.unwrap();
+            waiter_client.sync(&fixture.path).await.unwrap();
         }
-        let made = requests() - before;
-        assert!(made < 30, "{made} requests of {CROWD} who wait");
+        let sent = requests() - before;
+        assert!(sent < 30, "{sent} requests of {WAITERS} who wait");
         assert!(grants.try_recv().is_err());
     }
     waiting.shutdown().await;
     drop((held, grants));
-    wait_clean::<R>(&fixture, &watcher).await;
+    wait_clean::<R>(&fixture, &observer).await;
 }
 
 /// CURATOR-527, CURATOR-641, R7: whoever is in front when the queue is listed has gone when the answer comes.
-async fn curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for<
-    R: ExclusiveRecipe,
->() {
+async fn curator_527_predecessor_deleted_before_watch_does_not_block<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("gone").await;
     let holder = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -554,7 +561,7 @@ async fn curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for<
         let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
         lists.count()
     };
-    let mut looked_again = 0;
+    let mut relisted = 0;
     for _ in 0..10 {
         let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
             .await
@@ -571,30 +578,30 @@ async fn curator_527_who_goes_between_the_list_and_the_watch_is_not_waited_for<
         .await;
         guard.release().await.unwrap();
         let guard = with_timeout(waiting).await.unwrap().unwrap();
-        looked_again += usize::from(lists() > before + 1);
+        relisted += usize::from(lists() > before + 1);
         proxy.heal();
         guard.release().await.unwrap();
     }
     // Not always: the holder's member may be faster than the one that was asked for the list.
-    assert!(looked_again > 0, "nobody went in between");
+    assert!(relisted > 0, "nobody went in between");
     wait_clean::<R>(&fixture, &holder).await;
 }
 
 /// CURATOR-376: what tasks acquire from one instance, others of them release meanwhile.
-async fn curator_376_one_instance_hammered_from_many_tasks<R: ExclusiveRecipe>() {
+async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("hammer").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
-    let inside = Arc::new(AtomicUsize::new(0));
+    let holders = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
     for task in 0..8 {
-        let (recipe, inside) = (recipe.clone(), Arc::clone(&inside));
+        let (recipe, holders) = (recipe.clone(), Arc::clone(&holders));
         tasks.spawn(async move {
             for round in 0..20 {
                 let guard = recipe.acquire().await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
                 tokio::task::yield_now().await;
-                inside.fetch_sub(1, Ordering::SeqCst);
+                holders.fetch_sub(1, Ordering::SeqCst);
                 if (task + round) % 2 == 0 {
                     drop(guard);
                 } else {

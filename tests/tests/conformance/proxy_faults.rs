@@ -10,7 +10,7 @@ use tests::target::Target;
 use zk_proto::{ErrorCode, OpCode};
 
 /// Long enough to see that nothing comes, short enough to be done often.
-const A_WHILE: Duration = Duration::from_millis(300);
+const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
     let (mut connection, _) = RawConnection::session(addr, 10_000).unwrap();
@@ -18,7 +18,7 @@ fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
 }
 
 /// A server, a proxy before it, and a session through the proxy.
-async fn through_a_proxy() -> (Target, Proxy, RawConnection) {
+async fn proxied_session() -> (Target, Proxy, RawConnection) {
     let target = Target::start(Options::default()).unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let addr = proxy.addr();
@@ -27,14 +27,14 @@ async fn through_a_proxy() -> (Target, Proxy, RawConnection) {
 }
 
 #[tokio::test]
-async fn a_swallowed_reply_is_lost_and_its_operation_done() {
-    let (target, proxy, mut connection) = through_a_proxy().await;
+async fn drop_next_reply_loses_reply_but_applies_request() {
+    let (target, proxy, mut connection) = proxied_session().await;
     proxy.drop_next_reply(OpCode::CREATE, false);
     let received = blocking(move || {
         connection
             .send(OpCode::CREATE, &create("/a", b"x", 0))
             .unwrap();
-        let lost = connection.receive(A_WHILE);
+        let lost = connection.receive(SHORT_WAIT);
         // The connection is good: the next one is answered.
         let next = connection
             .call(OpCode::CREATE, &create("/a", b"x", 0))
@@ -48,16 +48,16 @@ async fn a_swallowed_reply_is_lost_and_its_operation_done() {
 }
 
 #[tokio::test]
-async fn a_request_at_which_the_way_is_held_waits_for_the_end_of_that() {
-    let (target, proxy, mut connection) = through_a_proxy().await;
+async fn stall_at_request_holds_request_until_healed() {
+    let (target, proxy, mut connection) = proxied_session().await;
     proxy.stall_at_request(&[OpCode::DELETE, OpCode::CREATE]);
     let (mut connection, received) = blocking(move || {
         assert_eq!(connection.exists("/a", false), ErrorCode::NO_NODE);
         connection
             .send(OpCode::CREATE, &create("/a", b"x", 0))
             .unwrap();
-        let held = connection.receive(A_WHILE);
-        (connection, held)
+        let stalled = connection.receive(SHORT_WAIT);
+        (connection, stalled)
     })
     .await;
     assert_eq!(received, Received::TimedOut);
@@ -70,13 +70,13 @@ async fn a_request_at_which_the_way_is_held_waits_for_the_end_of_that() {
 }
 
 #[tokio::test]
-async fn a_connection_ends_before_or_after_the_request_reached_the_server() {
-    for (reach, path) in [
+async fn disconnect_at_request_withholds_or_delivers_request() {
+    for (fate, path) in [
         (RequestFate::Withheld, "/before"),
         (RequestFate::Delivered, "/after"),
     ] {
-        let (target, proxy, mut connection) = through_a_proxy().await;
-        proxy.disconnect_at_request(OpCode::CREATE, 2, reach);
+        let (target, proxy, mut connection) = proxied_session().await;
+        proxy.disconnect_at_request(OpCode::CREATE, 2, fate);
         let received = blocking(move || {
             connection
                 .call(OpCode::CREATE, &create("/first", b"x", 0))
@@ -89,14 +89,14 @@ async fn a_connection_ends_before_or_after_the_request_reached_the_server() {
         .await;
         assert_eq!(received, Received::Closed);
         let addr = target.addr();
-        let done = blocking(move || exists(addr, path)).await;
-        assert_eq!(done, reach == RequestFate::Delivered, "{reach:?}");
+        let applied = blocking(move || exists(addr, path)).await;
+        assert_eq!(applied, fate == RequestFate::Delivered, "{fate:?}");
     }
 }
 
 #[tokio::test]
-async fn a_connection_ends_inside_a_reply() {
-    let (_target, proxy, mut connection) = through_a_proxy().await;
+async fn disconnect_after_bytes_closes_connection_mid_reply() {
+    let (_target, proxy, mut connection) = proxied_session().await;
     proxy.disconnect_after_bytes(Direction::ToClient, 7);
     let received = blocking(move || {
         connection
@@ -110,17 +110,17 @@ async fn a_connection_ends_inside_a_reply() {
 }
 
 #[tokio::test]
-async fn held_bytes_arrive_when_they_are_let_go() {
-    let (_target, proxy, mut connection) = through_a_proxy().await;
+async fn stalled_bytes_arrive_after_heal() {
+    let (_target, proxy, mut connection) = proxied_session().await;
     proxy.stall(Direction::ToClient, true);
-    let (silent, mut connection) = blocking(move || {
+    let (stalled, mut connection) = blocking(move || {
         connection
             .send(OpCode::CREATE, &create("/a", b"x", 0))
             .unwrap();
-        (connection.receive(A_WHILE), connection)
+        (connection.receive(SHORT_WAIT), connection)
     })
     .await;
-    assert_eq!(silent, Received::TimedOut);
+    assert_eq!(stalled, Received::TimedOut);
     proxy.heal();
     let received = blocking(move || connection.receive(WAIT_TIMEOUT)).await;
     assert!(matches!(received, Received::Frame(_)), "{received:?}");
@@ -128,9 +128,9 @@ async fn held_bytes_arrive_when_they_are_let_go() {
 
 #[tokio::test]
 async fn delayed_bytes_arrive_late() {
-    let (_target, proxy, mut connection) = through_a_proxy().await;
-    proxy.delay(Direction::ToServer, A_WHILE);
-    let took = blocking(move || {
+    let (_target, proxy, mut connection) = proxied_session().await;
+    proxy.delay(Direction::ToServer, SHORT_WAIT);
+    let elapsed = blocking(move || {
         let started = std::time::Instant::now();
         connection
             .call(OpCode::CREATE, &create("/a", b"x", 0))
@@ -138,12 +138,12 @@ async fn delayed_bytes_arrive_late() {
         started.elapsed()
     })
     .await;
-    assert!(took >= A_WHILE, "{took:?}");
+    assert!(elapsed >= SHORT_WAIT, "{elapsed:?}");
 }
 
 #[tokio::test]
-async fn cut_reset_and_refuse_end_connections() {
-    let (_target, proxy, mut connection) = through_a_proxy().await;
+async fn disconnect_reset_and_refuse_close_connections() {
+    let (_target, proxy, mut connection) = proxied_session().await;
     proxy.disconnect_all();
     assert_eq!(
         blocking(move || connection.receive(WAIT_TIMEOUT)).await,

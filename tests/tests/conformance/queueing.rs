@@ -38,33 +38,33 @@ macro_rules! check {
     };
     (@all $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            a_guard_goes_where_its_owner_goes
-            curator_79_an_acquire_dropped_at_any_await_point_leaves_nothing
-            a_release_dropped_at_any_await_point_is_finished_by_others
-            curator_79_cancelled_over_lost_replies_leaves_nothing
-            each_request_may_lose_its_connection
-            fs_r1_a_former_holder_is_refused
-            curator_498_a_node_of_the_last_session_is_not_found_again
-            curator_678_a_release_goes_on_through_lost_connections
-            a_client_ends_with_its_last_handle
+            guard_can_be_released_from_another_task_or_thread
+            curator_79_acquire_cancelled_at_any_await_point_leaks_nothing
+            cancelled_release_completes_in_background
+            curator_79_acquire_cancelled_with_lost_replies_leaks_nothing
+            acquire_and_release_survive_disconnect_at_each_request
+            fs_r1_fenced_write_by_former_holder_fails
+            curator_498_node_of_previous_session_is_not_adopted
+            curator_678_release_is_retried_after_disconnect
+            client_closes_when_last_handle_is_dropped
         ]);
         check!(@each $recipe, "multi_thread", [
-            curator_161_many_uses_leave_no_watch
-            fs_r20_a_path_collected_between_two_uses_is_made_again
+            curator_161_repeated_use_leaks_no_watches
+            fs_r20_reaped_container_path_is_recreated
         ]);
     };
     (@guarded $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            curator_678_an_attempt_after_a_drop_waits_for_the_own_node_to_go
-            an_immediate_attempt_dropped_at_any_await_point_leaves_nothing
-            fs_r2_a_lost_connection_is_doubt_and_the_same_session_is_verified
-            fs_r4_the_session_ends_in_the_release
-            fs_r4_an_expired_session_is_a_loss_and_the_next_one_is_another
-            curator_678_a_drop_while_disconnected_is_made_good
-            kazoo_732_an_immediate_attempt_during_a_suspension_leaves_nothing
+            curator_678_try_acquire_waits_for_dropped_guard_cleanup
+            try_acquire_cancelled_at_any_await_point_leaks_nothing
+            fs_r2_disconnect_suspends_hold_until_node_is_verified
+            fs_r4_session_expiry_during_release_reports_loss
+            fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session
+            curator_678_guard_dropped_while_disconnected_is_cleaned_up
+            kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing
         ]);
         check!(@each $recipe, "multi_thread", [
-            guards_released_at_once_say_so_when_the_node_is_gone
+            concurrent_reentrant_releases_delete_node_before_returning
         ]);
     };
     (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
@@ -88,14 +88,14 @@ check! {
         selector: SelectorRecipe;
 }
 
-async fn a_guard_goes_where_its_owner_goes<R: LockRecipe>() {
+async fn guard_can_be_released_from_another_task_or_thread<R: LockRecipe>() {
     let fixture = fixture::<R>("send").await;
     let client = fixture.client().await;
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
         .await
         .unwrap();
-    let elsewhere = tokio::spawn(async move { guard.release().await });
-    with_timeout(elsewhere).await.unwrap().unwrap();
+    let task = tokio::spawn(async move { guard.release().await });
+    with_timeout(task).await.unwrap().unwrap();
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
         .await
         .unwrap();
@@ -105,7 +105,7 @@ async fn a_guard_goes_where_its_owner_goes<R: LockRecipe>() {
 }
 
 /// R9: of guards that are released at the same moment one is the last, and says so only when the node is gone.
-async fn guards_released_at_once_say_so_when_the_node_is_gone<R: TimedRecipe>() {
+async fn concurrent_reentrant_releases_delete_node_before_returning<R: TimedRecipe>() {
     let fixture = fixture::<R>("reenter-race").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
@@ -138,7 +138,7 @@ async fn guards_released_at_once_say_so_when_the_node_is_gone<R: TimedRecipe>() 
 }
 
 /// CURATOR-678 without a fault: the node of a dropped guard must not defeat an attempt that comes after.
-async fn curator_678_an_attempt_after_a_drop_waits_for_the_own_node_to_go<R: TimedRecipe>() {
+async fn curator_678_try_acquire_waits_for_dropped_guard_cleanup<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-try").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
@@ -150,7 +150,7 @@ async fn curator_678_an_attempt_after_a_drop_waits_for_the_own_node_to_go<R: Tim
 }
 
 /// CURATOR-161: watches must not pile up, however often a recipe is used.
-async fn curator_161_many_uses_leave_no_watch<R: LockRecipe>() {
+async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     const INSTANCES: usize = 50;
     let uses = std::env::var("ZK_TEST_USES").map_or_else(
         |_| testkit::scaled(200, 1_000),
@@ -177,7 +177,7 @@ async fn curator_161_many_uses_leave_no_watch<R: LockRecipe>() {
             }
         });
     }
-    let mut most = eventually("a watch", WAIT_TIMEOUT, async || {
+    let mut max_watches = eventually("a watch", WAIT_TIMEOUT, async || {
         Some(fixture.watches().await).filter(|watches| *watches > 0)
     })
     .await;
@@ -186,11 +186,11 @@ async fn curator_161_many_uses_leave_no_watch<R: LockRecipe>() {
         while let Some(done) = running.try_join_next() {
             done.unwrap();
         }
-        most = most.max(fixture.watches().await);
+        max_watches = max_watches.max(fixture.watches().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // One for each node that is waited for or held, and what is on its way.
-    assert!(most <= INSTANCES * 4, "{most} watches");
+    assert!(max_watches <= INSTANCES * 4, "{max_watches} watches");
     eventually("no watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 0).then_some(())
     })
@@ -198,7 +198,7 @@ async fn curator_161_many_uses_leave_no_watch<R: LockRecipe>() {
 }
 
 /// CURATOR-79, CURATOR-205, R6: an acquire that is dropped at any of its await points leaves nothing.
-async fn curator_79_an_acquire_dropped_at_any_await_point_leaves_nothing<R: LockRecipe>() {
+async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -216,13 +216,13 @@ async fn curator_79_an_acquire_dropped_at_any_await_point_leaves_nothing<R: Lock
             let recipe = R::on(&client, &fixture.path);
             let acquire = async {
                 // The holder lets go half-way through the sweep's reach, so that the hand-over is swept, too.
-                let let_go = async {
+                let release = async {
                     if let Some(guard) = guard {
                         wait_contenders::<R>(&fixture, &other, 2).await;
                         guard.release().await.unwrap();
                     }
                 };
-                tokio::join!(recipe.acquire(), let_go).0
+                tokio::join!(recipe.acquire(), release).0
             };
             let done = with_timeout(drop_after(acquire, polls)).await;
             let finished = done.is_some();
@@ -236,7 +236,7 @@ async fn curator_79_an_acquire_dropped_at_any_await_point_leaves_nothing<R: Lock
     }
 }
 
-async fn an_immediate_attempt_dropped_at_any_await_point_leaves_nothing<R: TimedRecipe>() {
+async fn try_acquire_cancelled_at_any_await_point_leaks_nothing<R: TimedRecipe>() {
     let fixture = fixture::<R>("cancel-try").await;
     let client = fixture.client().await;
     for polls in 1.. {
@@ -251,7 +251,7 @@ async fn an_immediate_attempt_dropped_at_any_await_point_leaves_nothing<R: Timed
     }
 }
 
-async fn a_release_dropped_at_any_await_point_is_finished_by_others<R: LockRecipe>() {
+async fn cancelled_release_completes_in_background<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel-release").await;
     let client = fixture.client().await;
     for polls in 1.. {
@@ -267,9 +267,9 @@ async fn a_release_dropped_at_any_await_point_is_finished_by_others<R: LockRecip
 }
 
 /// CURATOR-79 over a faulty network: dropped at any await point while replies get lost.
-async fn curator_79_cancelled_over_lost_replies_leaves_nothing<R: LockRecipe>() {
+async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel-faults").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for op in [OpCode::CREATE2, OpCode::GET_CHILDREN2, OpCode::GET_DATA] {
         for polls in 1.. {
@@ -279,7 +279,7 @@ async fn curator_79_cancelled_over_lost_replies_leaves_nothing<R: LockRecipe>() 
             let finished = done.is_some();
             drop(done);
             proxy.heal();
-            wait_clean::<R>(&fixture, &watcher).await;
+            wait_clean::<R>(&fixture, &observer).await;
             if finished {
                 break;
             }
@@ -288,9 +288,9 @@ async fn curator_79_cancelled_over_lost_replies_leaves_nothing<R: LockRecipe>() 
 }
 
 /// Every request of an acquire and of a release loses its connection once, before and after it reached the server.
-async fn each_request_may_lose_its_connection<R: LockRecipe>() {
+async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>() {
     let fixture = fixture::<R>("each-request").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for op in [
         OpCode::CREATE_CONTAINER,
@@ -299,24 +299,24 @@ async fn each_request_may_lose_its_connection<R: LockRecipe>() {
         OpCode::GET_DATA,
         OpCode::DELETE,
     ] {
-        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-            let path = format!("{}/{op}-{reach:?}", fixture.path).replace(' ', "");
+        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+            let path = format!("{}/{op}-{fate:?}", fixture.path).replace(' ', "");
             let recipe = R::on(&client, &path);
-            proxy.disconnect_at_request(op, 1, reach);
+            proxy.disconnect_at_request(op, 1, fate);
             let guard = with_timeout(recipe.acquire()).await.unwrap();
             let mut states = guard.watcher().state_changes();
             let held = states.wait_for(|state| *state == HoldState::Held);
             with_timeout(held).await.expect("it is not lost");
             assert_eq!(contender_sessions(&recipe).await, [guard.session_id()]);
             with_timeout(guard.release()).await.unwrap();
-            assert_eq!(synced_contender_sessions::<R>(&watcher, &path).await, []);
+            assert_eq!(synced_contender_sessions::<R>(&observer, &path).await, []);
             proxy.heal();
         }
     }
 }
 
 /// R2: in doubt at once when the connection goes, held again only after a look.
-async fn fs_r2_a_lost_connection_is_doubt_and_the_same_session_is_verified<R: TimedRecipe>() {
+async fn fs_r2_disconnect_suspends_hold_until_node_is_verified<R: TimedRecipe>() {
     let fixture = fixture::<R>("suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
@@ -332,14 +332,14 @@ async fn fs_r2_a_lost_connection_is_doubt_and_the_same_session_is_verified<R: Ti
     assert_eq!(guard.state(), HoldState::Suspended);
     assert!(!guard.is_held());
     assert!(guard.check_held().unwrap_err().is_in_doubt());
-    let looks = |proxy: &testkit::proxy::Proxy| {
+    let count_reads = |proxy: &testkit::proxy::Proxy| {
         let requests = proxy.requests();
         requests
             .iter()
             .filter(|op| **op == OpCode::GET_DATA)
             .count()
     };
-    let before = looks(&proxy);
+    let before = count_reads(&proxy);
     // Doubt is no loss: the work goes on.
     let work = guard.run(async {
         proxy.refuse(false);
@@ -347,12 +347,12 @@ async fn fs_r2_a_lost_connection_is_doubt_and_the_same_session_is_verified<R: Ti
     });
     work.await.unwrap().unwrap();
     assert!(guard.is_held() && guard.fencing_token() == token);
-    assert!(looks(&proxy) > before, "trusted again without a look");
+    assert!(count_reads(&proxy) > before, "trusted again without a look");
     guard.release().await.unwrap();
 }
 
 /// R4, T4: the server ends the session of the holder.
-async fn fs_r4_an_expired_session_is_a_loss_and_the_next_one_is_another<R: TimedRecipe>() {
+async fn fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-holder").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -379,31 +379,31 @@ async fn fs_r4_an_expired_session_is_a_loss_and_the_next_one_is_another<R: Timed
 }
 
 /// CURATOR-678, R5, R9: a release that loses its connection says nothing before the node is gone.
-async fn curator_678_a_release_goes_on_through_lost_connections<R: LockRecipe>() {
+async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
     let fixture = fixture::<R>("release-cut").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let recipe = R::on(&client, &fixture.path);
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
         let guard = with_timeout(recipe.acquire()).await.unwrap();
-        proxy.disconnect_at_request(OpCode::DELETE, 1, reach);
+        proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         with_timeout(guard.release()).await.unwrap();
         assert_eq!(
-            node_count::<R>(&watcher, &fixture.path).await,
+            node_count::<R>(&observer, &fixture.path).await,
             0,
             "success before the node was gone"
         );
-        let again = with_timeout(recipe.acquire()).await.unwrap();
-        again.release().await.unwrap();
+        let reacquired = with_timeout(recipe.acquire()).await.unwrap();
+        reacquired.release().await.unwrap();
     }
 }
 
 /// CURATOR-678: a guard dropped while disconnected; the next acquire of the same instance is not stuck behind it.
-async fn curator_678_a_drop_while_disconnected_is_made_good<R: TimedRecipe>() {
+async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-cut").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let recipe = R::on(&client, &fixture.path);
-    for immediate in [false, true] {
+    for use_try_acquire in [false, true] {
         let guard = with_timeout(recipe.acquire()).await.unwrap();
         proxy.refuse(true);
         proxy.disconnect_all();
@@ -411,7 +411,7 @@ async fn curator_678_a_drop_while_disconnected_is_made_good<R: TimedRecipe>() {
         drop(guard);
         let started = Instant::now();
         proxy.refuse(false);
-        let again = if immediate {
+        let reacquired = if use_try_acquire {
             with_timeout(recipe.try_acquire())
                 .await
                 .unwrap()
@@ -423,16 +423,16 @@ async fn curator_678_a_drop_while_disconnected_is_made_good<R: TimedRecipe>() {
             started.elapsed() < LONG_SESSION / 2,
             "not by the end of the session"
         );
-        again.release().await.unwrap();
+        reacquired.release().await.unwrap();
     }
 }
 
 /// kazoo 732, 760: an immediate attempt that is given up while suspended leaves no contender.
-async fn kazoo_732_an_immediate_attempt_during_a_suspension_leaves_nothing<R: TimedRecipe>() {
+async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing<R: TimedRecipe>() {
     let fixture = fixture::<R>("try-suspended").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    with_timeout(R::on(&watcher, &fixture.path).acquire())
+    with_timeout(R::on(&observer, &fixture.path).acquire())
         .await
         .unwrap()
         .release()
@@ -446,7 +446,7 @@ async fn kazoo_732_an_immediate_attempt_during_a_suspension_leaves_nothing<R: Ti
         proxy.disconnect_all();
         proxy.heal();
         wait_state(&client, SessionState::is_connected).await;
-        wait_clean::<R>(&fixture, &watcher).await;
+        wait_clean::<R>(&fixture, &observer).await;
         let guard = with_timeout(recipe.try_acquire())
             .await
             .unwrap()
@@ -456,16 +456,16 @@ async fn kazoo_732_an_immediate_attempt_during_a_suspension_leaves_nothing<R: Ti
 }
 
 /// Nothing of a recipe keeps its client alive.
-async fn a_client_ends_with_its_last_handle<R: LockRecipe>() {
+async fn client_closes_when_last_handle_is_dropped<R: LockRecipe>() {
     let fixture = fixture::<R>("last-handle").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let recipe = R::on(&client, &fixture.path);
     let guard = with_timeout(recipe.acquire()).await.unwrap();
     drop((recipe, client));
     assert!(guard.is_held(), "a guard is a handle");
     drop(guard);
-    wait_clean::<R>(&fixture, &watcher).await;
+    wait_clean::<R>(&fixture, &observer).await;
     eventually("the connection is closed", WAIT_TIMEOUT, async || {
         (proxy.open() == 0).then_some(())
     })
@@ -473,7 +473,7 @@ async fn a_client_ends_with_its_last_handle<R: LockRecipe>() {
 }
 
 /// R1: who has lost what he held writes nothing any more, though he does not know it yet.
-async fn fs_r1_a_former_holder_is_refused<R: LockRecipe>() {
+async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
     let fixture = fixture::<R>("former").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let register = format!("{}-register", fixture.path);
@@ -501,13 +501,13 @@ async fn fs_r1_a_former_holder_is_refused<R: LockRecipe>() {
 
 /// CURATOR-498, C3: the create is done and not answered, and the client has another session by its own clock, while the server still
 /// keeps the last one and its node. That node is not taken for the own one.
-async fn curator_498_a_node_of_the_last_session_is_not_found_again<R: LockRecipe>() {
+async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     let fixture = fixture::<R>("last-session").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     // Long enough that the old node can be looked at between the end by the client's clock and that by the server's.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     // The parents are there, so that the create is the first request.
-    let before = with_timeout(R::on(&watcher, &fixture.path).acquire())
+    let before = with_timeout(R::on(&observer, &fixture.path).acquire())
         .await
         .unwrap();
     before.release().await.unwrap();
@@ -516,23 +516,26 @@ async fn curator_498_a_node_of_the_last_session_is_not_found_again<R: LockRecipe
     proxy.stall(Direction::ToClient, true);
     let acquiring = tokio::spawn(async move { recipe.acquire().await });
     eventually("the node", WAIT_TIMEOUT, async || {
-        (node_count::<R>(&watcher, &fixture.path).await == 1).then_some(())
+        (node_count::<R>(&observer, &fixture.path).await == 1).then_some(())
     })
     .await;
-    let last = client.session_id();
+    let old_session = client.session_id();
     wait_state(&client, |state| matches!(state, SessionState::Lost { .. })).await;
-    let left = node_count::<R>(&watcher, &fixture.path).await;
-    assert_eq!(left, 1, "the server keeps the node; else nothing is tested");
+    let remaining = node_count::<R>(&observer, &fixture.path).await;
+    assert_eq!(
+        remaining, 1,
+        "the server keeps the node; else nothing is tested"
+    );
     proxy.heal();
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
-    assert_ne!(guard.session_id(), last);
-    guard.assert_node_exists(&watcher).await;
+    assert_ne!(guard.session_id(), old_session);
+    guard.assert_node_exists(&observer).await;
     guard.release().await.unwrap();
-    wait_clean::<R>(&fixture, &watcher).await;
+    wait_clean::<R>(&fixture, &observer).await;
 }
 
 /// R20, CURATOR-724: the server collects the recipe's path between two uses of it, at any moment.
-async fn fs_r20_a_path_collected_between_two_uses_is_made_again<R: LockRecipe>() {
+async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
@@ -557,14 +560,14 @@ async fn fs_r20_a_path_collected_between_two_uses_is_made_again<R: LockRecipe>()
 }
 
 /// R4: the session ends while its lock is let go: nobody can tell which was first, and nobody waits for ever.
-async fn fs_r4_the_session_ends_in_the_release<R: TimedRecipe>() {
+async fn fs_r4_session_expiry_during_release_reports_loss<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-release").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let recipe = R::on(&client, &fixture.path);
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
         let guard = with_timeout(recipe.acquire()).await.unwrap();
-        proxy.disconnect_at_request(OpCode::DELETE, 1, reach);
+        proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         proxy.refuse(true);
         let release = tokio::spawn(guard.release());
         wait_state(&client, |state| !state.is_connected()).await;
@@ -572,6 +575,6 @@ async fn fs_r4_the_session_ends_in_the_release<R: TimedRecipe>() {
         proxy.refuse(false);
         let released = with_timeout(release).await.unwrap();
         assert!(released.unwrap_err().is_lost());
-        wait_clean::<R>(&fixture, &watcher).await;
+        wait_clean::<R>(&fixture, &observer).await;
     }
 }

@@ -12,13 +12,17 @@ use zk_recipes::{
     DistributedBarrier, DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind, Participant,
 };
 
-const BRIEFLY: Duration = Duration::from_millis(50);
+const SHORT_WAIT: Duration = Duration::from_millis(50);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("barrier-{test}")).await
 }
 
-fn double(fixture: &RecipeFixture, client: &Client, members: u32) -> DistributedDoubleBarrier {
+fn double_barrier(
+    fixture: &RecipeFixture,
+    client: &Client,
+    members: u32,
+) -> DistributedDoubleBarrier {
     DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
 }
 
@@ -41,7 +45,7 @@ async fn leave(inside: Vec<DoubleBarrierGuard>) {
 }
 
 #[tokio::test]
-async fn a_barrier_holds_up_until_it_is_removed() {
+async fn barrier_blocks_until_removed() {
     let fixture = fixture("single").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
@@ -49,8 +53,8 @@ async fn a_barrier_holds_up_until_it_is_removed() {
     barrier.remove().await.unwrap();
     barrier.set().await.unwrap();
     barrier.set().await.unwrap();
-    for limit in [Duration::ZERO, BRIEFLY] {
-        assert!(!with_timeout(barrier.wait_timeout(limit)).await.unwrap());
+    for timeout in [Duration::ZERO, SHORT_WAIT] {
+        assert!(!with_timeout(barrier.wait_timeout(timeout)).await.unwrap());
     }
     let waiting = tokio::spawn({
         let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
@@ -69,10 +73,10 @@ async fn a_barrier_holds_up_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn members_enter_and_leave_together_again_and_again() {
+async fn members_enter_and_leave_together_repeatedly() {
     let fixture = fixture("together").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 5);
+    let barrier = double_barrier(&fixture, &client, 5);
     for _ in 0..10 {
         let mut inside = enter(&barrier, 4 + 1).await;
         let last = inside.pop().unwrap();
@@ -90,11 +94,11 @@ async fn members_enter_and_leave_together_again_and_again() {
 
 /// Neither a reconnect nor a new session of those who wait makes up for somebody who is missing.
 #[tokio::test]
-async fn nobody_enters_before_all_are_there() {
+async fn enter_blocks_until_all_members_arrive() {
     let fixture = fixture("early").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let barrier = double(&fixture, &client, 3);
+    let barrier = double_barrier(&fixture, &client, 3);
     let waiting = tokio::spawn({
         let barrier = barrier.clone();
         async move { enter(&barrier, 2).await }
@@ -102,7 +106,7 @@ async fn nobody_enters_before_all_are_there() {
     fixture.wait_children(&observer, 2).await;
     proxy.disconnect_all();
     wait_state(&client, |state| state.is_connected()).await;
-    let late = double(&fixture, &observer, 3);
+    let late = double_barrier(&fixture, &observer, 3);
     fixture.kill_session(&client).await;
     fixture.wait_children(&observer, 2).await;
     assert!(!waiting.is_finished());
@@ -114,10 +118,13 @@ async fn nobody_enters_before_all_are_there() {
 
 /// The announcement, not the count, lets in: when the last one looks, the others are gone.
 #[tokio::test]
-async fn fs_r21_a_member_that_looks_late_enters() {
+async fn fs_r21_slow_member_enters_after_others_have_left() {
     let fixture = fixture("late").await;
     let (client, (slow, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let (barrier, late) = (double(&fixture, &client, 2), double(&fixture, &slow, 2));
+    let (barrier, late) = (
+        double_barrier(&fixture, &client, 2),
+        double_barrier(&fixture, &slow, 2),
+    );
     let entering = tokio::spawn(async move { late.enter().await });
     eventually("it looks who is there", WAIT_TIMEOUT, async || {
         let requests = proxy.requests();
@@ -140,17 +147,17 @@ async fn fs_r21_a_member_that_looks_late_enters() {
 }
 
 #[tokio::test]
-async fn fs_r13_a_member_that_dies_inside_keeps_nobody() {
+async fn fs_r13_expired_member_does_not_block_leave() {
     let fixture = fixture("dies").await;
-    let (client, mortal) = (fixture.client().await, fixture.client().await);
-    let dies = tokio::spawn({
-        let barrier = double(&fixture, &mortal, 3);
+    let (client, doomed) = (fixture.client().await, fixture.client().await);
+    let entering = tokio::spawn({
+        let barrier = double_barrier(&fixture, &doomed, 3);
         async move { barrier.enter().await.unwrap() }
     });
-    let inside = enter(&double(&fixture, &client, 3), 2).await;
-    let dead = with_timeout(dies).await.unwrap();
+    let inside = enter(&double_barrier(&fixture, &client, 3), 2).await;
+    let dead = with_timeout(entering).await.unwrap();
     let leaving = tokio::spawn(leave(inside));
-    fixture.kill_session(&mortal).await;
+    fixture.kill_session(&doomed).await;
     with_timeout(leaving).await.unwrap();
     assert!(with_timeout(dead.leave()).await.unwrap_err().is_lost());
     fixture.wait_clean(&client).await;
@@ -158,14 +165,14 @@ async fn fs_r13_a_member_that_dies_inside_keeps_nobody() {
 
 /// All members died inside, and `ready` is there still.
 #[tokio::test]
-async fn what_dead_members_left_behind_lets_nobody_in() {
+async fn stale_ready_node_does_not_open_barrier() {
     let fixture = fixture("stale").await;
     let client = fixture.client().await;
     let ready = client.create(format!("{}/ready", fixture.path), "");
     ready.with_container_parents().await.unwrap();
-    let barrier = double(&fixture, &client, 2);
+    let barrier = double_barrier(&fixture, &client, 2);
     assert!(
-        with_timeout(barrier.enter_timeout(BRIEFLY))
+        with_timeout(barrier.enter_timeout(SHORT_WAIT))
             .await
             .unwrap()
             .is_none()
@@ -173,7 +180,9 @@ async fn what_dead_members_left_behind_lets_nobody_in() {
     fixture.wait_clean(&client).await;
     // While somebody is inside, whoever comes late enters.
     let inside = enter(&barrier, 2).await;
-    let late = with_timeout(barrier.enter_timeout(BRIEFLY)).await.unwrap();
+    let late = with_timeout(barrier.enter_timeout(SHORT_WAIT))
+        .await
+        .unwrap();
     drop(inside);
     with_timeout(late.expect("it is open").leave())
         .await
@@ -183,10 +192,10 @@ async fn what_dead_members_left_behind_lets_nobody_in() {
 
 /// Whoever comes while somebody is inside enters, also when those have left for whom the barrier was opened.
 #[tokio::test]
-async fn a_late_member_keeps_the_barrier_open() {
+async fn late_member_keeps_barrier_open() {
     let fixture = fixture("open").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 3);
+    let barrier = double_barrier(&fixture, &client, 3);
     let mut inside = enter(&barrier, 3).await;
     let last = inside.pop().unwrap();
     let leaving = tokio::spawn(leave(inside));
@@ -199,26 +208,32 @@ async fn a_late_member_keeps_the_barrier_open() {
     with_timeout(leaving).await.unwrap();
     let later = with_timeout(barrier.enter()).await.unwrap();
     leave(vec![late, later]).await;
-    let alone = with_timeout(barrier.enter_timeout(BRIEFLY)).await.unwrap();
+    let alone = with_timeout(barrier.enter_timeout(SHORT_WAIT))
+        .await
+        .unwrap();
     assert!(alone.is_none());
     fixture.wait_clean(&client).await;
 }
 
 /// CURATOR-318: members agree on the result. Here one gives up, and before its request is at the server the other one has counted it.
 #[tokio::test]
-async fn curator_318_a_member_that_others_count_on_does_not_give_up() {
+async fn curator_318_counted_member_enters_despite_timeout() {
     let fixture = fixture("agree").await;
-    let (client, (hasty, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let (barrier, hasty) = (double(&fixture, &client, 2), double(&fixture, &hasty, 2));
+    let (client, (impatient, proxy)) =
+        (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (barrier, impatient) = (
+        double_barrier(&fixture, &client, 2),
+        double_barrier(&fixture, &impatient, 2),
+    );
     loop {
-        let requests = |wanted| {
+        let requests = |opcode| {
             let requests = proxy.requests().into_iter();
-            requests.filter(|op| *op == wanted).count()
+            requests.filter(|op| *op == opcode).count()
         };
         let before = [OpCode::GET_CHILDREN2, OpCode::REMOVE_WATCHES].map(requests);
         let entering = tokio::spawn({
-            let hasty = hasty.clone();
-            async move { hasty.enter_timeout(BRIEFLY * 4).await.unwrap() }
+            let impatient = impatient.clone();
+            async move { impatient.enter_timeout(SHORT_WAIT * 4).await.unwrap() }
         });
         eventually("it looks who is there", WAIT_TIMEOUT, async || {
             (requests(OpCode::GET_CHILDREN2) > before[0]).then_some(())
@@ -251,14 +266,14 @@ async fn curator_318_a_member_that_others_count_on_does_not_give_up() {
 }
 
 #[tokio::test]
-async fn a_member_leaves_in_time_while_others_stay() {
+async fn leave_timeout_leaves_even_if_others_remain() {
     let fixture = fixture("leave").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 3);
+    let barrier = double_barrier(&fixture, &client, 3);
     let mut inside = enter(&barrier, 3).await;
     for _ in 0..2 {
         let first = inside.remove(0);
-        assert!(!with_timeout(first.leave_timeout(BRIEFLY)).await.unwrap());
+        assert!(!with_timeout(first.leave_timeout(SHORT_WAIT)).await.unwrap());
     }
     // Two have left: the last one does not wait.
     let last = inside.pop().unwrap();
@@ -271,13 +286,13 @@ async fn a_member_leaves_in_time_while_others_stay() {
 }
 
 #[tokio::test]
-async fn participants_say_who_is_inside() {
+async fn participants_report_which_members_have_entered() {
     let fixture = fixture("participants").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 2);
-    let refused = DistributedDoubleBarrier::new(&client, &fixture.path, 0).unwrap_err();
-    assert!(matches!(refused.kind(), ErrorKind::InvalidArgument(_)));
-    let holds = async || {
+    let barrier = double_barrier(&fixture, &client, 2);
+    let error = DistributedDoubleBarrier::new(&client, &fixture.path, 0).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::InvalidArgument(_)));
+    let holder_flags = async || {
         let participants = barrier.participants().await.unwrap();
         let data = client.default_data();
         assert!(participants.iter().all(|member| member.data == data));
@@ -286,46 +301,46 @@ async fn participants_say_who_is_inside() {
             .map(Participant::is_holder)
             .collect::<Vec<_>>()
     };
-    assert_eq!(holds().await, [true; 0]);
+    assert_eq!(holder_flags().await, [true; 0]);
     let first = tokio::spawn({
         let barrier = barrier.clone();
         async move { enter(&barrier, 1).await }
     });
     fixture.wait_children(&client, 1).await;
-    assert_eq!(holds().await, [false]);
+    assert_eq!(holder_flags().await, [false]);
     let mut inside = enter(&barrier, 1).await;
     inside.extend(with_timeout(first).await.unwrap());
-    assert_eq!(holds().await, [true, true]);
+    assert_eq!(holder_flags().await, [true, true]);
     leave(inside).await;
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn curator_80_an_enter_that_is_dropped_anywhere_leaves_nothing() {
+async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 2);
-    for way in drop_points(10) {
+    let barrier = double_barrier(&fixture, &client, 2);
+    for point in drop_points(10) {
         // One that is not woken so often waits for the other member, and is dropped there.
-        let entered = tokio::time::timeout(BRIEFLY, drop_at(barrier.enter(), way)).await;
+        let entered = tokio::time::timeout(SHORT_WAIT, drop_at(barrier.enter(), point)).await;
         assert!(!matches!(entered, Ok(Some(_))));
         fixture.wait_clean(&client).await;
     }
     // Somebody waits: the node of who gave up does not count.
-    let waits = "870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11";
-    let node = client.create(format!("{}/{waits}", fixture.path), "");
+    let waiter_name = "870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11";
+    let node = client.create(format!("{}/{waiter_name}", fixture.path), "");
     node.mode(CreateMode::Ephemeral)
         .with_container_parents()
         .await
         .unwrap();
-    for way in drop_points(12) {
+    for point in drop_points(12) {
         // It may have entered before it was dropped: both were there.
-        drop(tokio::time::timeout(BRIEFLY, drop_at(barrier.enter(), way)).await);
+        drop(tokio::time::timeout(SHORT_WAIT, drop_at(barrier.enter(), point)).await);
         eventually("it is gone", WAIT_TIMEOUT, async || {
             let names = fixture.children(&client).await;
             names
                 .iter()
-                .all(|name| name == waits || name == "ready")
+                .all(|name| name == waiter_name || name == "ready")
                 .then_some(())
         })
         .await;

@@ -12,43 +12,47 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("gate-{test}")).await
 }
 
-fn double(fixture: &RecipeFixture, client: &Client, members: u32) -> DistributedDoubleBarrier {
+fn double_barrier(
+    fixture: &RecipeFixture,
+    client: &Client,
+    members: u32,
+) -> DistributedDoubleBarrier {
     DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
 }
 
 /// How many requests there were, without pings.
-fn requests(proxy: &Proxy) -> usize {
+fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
 /// R3: the barrier is set, or removed, once the answer says so.
 #[tokio::test]
-async fn fs_r3_a_barrier_is_set_and_removed_through_lost_replies() {
+async fn fs_r3_set_and_remove_survive_lost_replies() {
     let fixture = fixture("replies").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-        let cuts = proxy.accepted();
-        proxy.disconnect_at_request(OpCode::CREATE2, 1, reach);
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        let connections = proxy.accepted();
+        proxy.disconnect_at_request(OpCode::CREATE2, 1, fate);
         with_timeout(barrier.set()).await.unwrap();
-        assert!(synced_stat(&watcher, &fixture.path).await.is_some());
-        proxy.disconnect_at_request(OpCode::DELETE, 1, reach);
+        assert!(synced_stat(&observer, &fixture.path).await.is_some());
+        proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         with_timeout(barrier.remove()).await.unwrap();
-        assert!(synced_stat(&watcher, &fixture.path).await.is_none());
-        assert_eq!(proxy.accepted(), cuts + 2, "{reach:?}: both were cut");
+        assert!(synced_stat(&observer, &fixture.path).await.is_none());
+        assert_eq!(proxy.accepted(), connections + 2, "{fate:?}: both were cut");
     }
 }
 
 /// R16, R17: also if the session ends meanwhile.
 #[tokio::test]
-async fn fs_r16_a_barrier_that_is_removed_behind_a_lost_connection_lets_go() {
+async fn fs_r16_barrier_removed_during_disconnect_releases_waiter() {
     let fixture = fixture("removed").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
-    for session_ends in [false, true] {
+    for expire_session in [false, true] {
         with_timeout(barrier.set()).await.unwrap();
         client.sync(&fixture.path).await.unwrap();
         let waiting = tokio::spawn({
@@ -62,7 +66,7 @@ async fn fs_r16_a_barrier_that_is_removed_behind_a_lost_connection_lets_go() {
         proxy.refuse(true);
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
-        if session_ends {
+        if expire_session {
             fixture.kill_session(&client).await;
         }
         with_timeout(barrier.remove()).await.unwrap();
@@ -75,19 +79,22 @@ async fn fs_r16_a_barrier_that_is_removed_behind_a_lost_connection_lets_go() {
 
 /// R3, R5: each request of a member loses its connection once, before or after the server has done it.
 #[tokio::test]
-async fn fs_r3_members_enter_and_leave_through_lost_replies() {
+async fn fs_r3_enter_and_leave_survive_lost_replies() {
     let fixture = fixture("members").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    let (ours, theirs) = (
+        double_barrier(&fixture, &client, 2),
+        double_barrier(&fixture, &other, 2),
+    );
     for op in [
         OpCode::CREATE2,
         OpCode::GET_CHILDREN2,
         OpCode::MULTI,
         OpCode::DELETE,
     ] {
-        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-            proxy.disconnect_at_request(op, 1, reach);
+        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+            proxy.disconnect_at_request(op, 1, fate);
             // The later one lets both in.
             let waiting = tokio::spawn({
                 let barrier = theirs.clone();
@@ -107,19 +114,19 @@ async fn fs_r3_members_enter_and_leave_through_lost_replies() {
 
 /// R16: let in while the connection was lost.
 #[tokio::test]
-async fn fs_r16_a_member_that_is_let_in_behind_a_lost_connection_enters() {
+async fn fs_r16_member_enters_barrier_opened_during_disconnect() {
     let fixture = fixture("let-in").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let waiting = tokio::spawn({
-        let barrier = double(&fixture, &client, 2);
+        let barrier = double_barrier(&fixture, &client, 2);
         async move { barrier.enter().await }
     });
     fixture.wait_children(&other, 1).await;
     proxy.refuse(true);
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
-    let second = with_timeout(double(&fixture, &other, 2).enter())
+    let second = with_timeout(double_barrier(&fixture, &other, 2).enter())
         .await
         .unwrap();
     assert!(!waiting.is_finished());
@@ -134,12 +141,12 @@ async fn fs_r16_a_member_that_is_let_in_behind_a_lost_connection_enters() {
 
 /// Nobody goes on because something happened: only because all are there.
 #[tokio::test]
-async fn github_1290_a_reconnect_lets_nobody_in() {
+async fn github_1290_reconnect_does_not_open_barrier() {
     let fixture = fixture("reconnect").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let waiting = tokio::spawn({
-        let barrier = double(&fixture, &client, 2);
+        let barrier = double_barrier(&fixture, &client, 2);
         async move { barrier.enter().await }
     });
     fixture.wait_children(&other, 1).await;
@@ -154,7 +161,7 @@ async fn github_1290_a_reconnect_lets_nobody_in() {
         client.sync(&fixture.path).await.unwrap();
         assert!(!waiting.is_finished());
     }
-    let second = with_timeout(double(&fixture, &other, 2).enter())
+    let second = with_timeout(double_barrier(&fixture, &other, 2).enter())
         .await
         .unwrap();
     let first = with_timeout(waiting).await.unwrap().unwrap();
@@ -165,14 +172,17 @@ async fn github_1290_a_reconnect_lets_nobody_in() {
 
 /// CURATOR-233, CURATOR-536: a member waits for an event, and does not ask again and again.
 #[tokio::test]
-async fn curator_233_a_member_that_waits_for_others_asks_nothing() {
+async fn curator_233_waiting_member_does_not_poll() {
     let fixture = fixture("idle").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    let (ours, theirs) = (
+        double_barrier(&fixture, &client, 2),
+        double_barrier(&fixture, &other, 2),
+    );
     let (first, second) = tokio::join!(with_timeout(ours.enter()), with_timeout(theirs.enter()));
     let leaving = tokio::spawn(first.unwrap().leave());
-    wait_stable("requests", async || requests(&proxy)).await;
+    wait_stable("requests", async || request_count(&proxy)).await;
     assert!(!leaving.is_finished());
     with_timeout(second.unwrap().leave()).await.unwrap();
     with_timeout(leaving).await.unwrap().unwrap();
@@ -181,18 +191,21 @@ async fn curator_233_a_member_that_waits_for_others_asks_nothing() {
 
 /// CURATOR-318: when the time of one runs out just as the other comes, both are in or neither is.
 #[tokio::test]
-async fn curator_318_members_agree_on_whether_they_are_in() {
+async fn curator_318_members_agree_on_entry_when_timeouts_race() {
     let fixture = fixture("agree").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
-    let (ours, theirs) = (double(&fixture, &client, 2), double(&fixture, &other, 2));
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let (ours, theirs) = (
+        double_barrier(&fixture, &client, 2),
+        double_barrier(&fixture, &other, 2),
+    );
     let (mut both, mut neither) = (0, 0);
     for _ in 0..200 {
-        let mut limit = || Duration::from_micros(random.u64(..6_000));
-        let (first, late, second) = (limit(), limit(), limit());
+        let mut random_duration = || Duration::from_micros(rng.u64(..6_000));
+        let (first, delay, second) = (random_duration(), random_duration(), random_duration());
         let entering = async {
-            tokio::time::sleep(late).await;
+            tokio::time::sleep(delay).await;
             theirs.enter_timeout(second).await
         };
         // Whoever is in works until both know.
@@ -216,10 +229,10 @@ async fn curator_318_members_agree_on_whether_they_are_in() {
 
 /// Netflix 99: more members than expected are let in, and leave together.
 #[tokio::test]
-async fn netflix_99_members_beyond_the_number_enter() {
+async fn netflix_99_extra_members_enter_and_leave() {
     let fixture = fixture("beyond").await;
     let client = fixture.client().await;
-    let barrier = double(&fixture, &client, 2);
+    let barrier = double_barrier(&fixture, &client, 2);
     for _ in 0..10 {
         let (one, two, three) = tokio::join!(
             with_timeout(barrier.enter()),
@@ -238,16 +251,20 @@ async fn netflix_99_members_beyond_the_number_enter() {
 
 /// A watch that nobody waits for any more is not left with the server.
 #[tokio::test]
-async fn a_wait_that_ends_in_vain_leaves_no_watch() {
+async fn timed_out_or_cancelled_wait_leaks_no_watch() {
     let fixture = fixture("in-vain").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
     with_timeout(barrier.set()).await.unwrap();
     for _ in 0..5 {
-        let briefly = Duration::from_millis(10);
-        assert!(!with_timeout(barrier.wait_timeout(briefly)).await.unwrap());
-        proxy.delay(Direction::ToClient, briefly);
-        drop(tokio::time::timeout(briefly, barrier.wait()).await);
+        let short_wait = Duration::from_millis(10);
+        assert!(
+            !with_timeout(barrier.wait_timeout(short_wait))
+                .await
+                .unwrap()
+        );
+        proxy.delay(Direction::ToClient, short_wait);
+        drop(tokio::time::timeout(short_wait, barrier.wait()).await);
         proxy.heal();
     }
     eventually("no watches", WAIT_TIMEOUT, async || {
@@ -259,12 +276,12 @@ async fn a_wait_that_ends_in_vain_leaves_no_watch() {
 
 /// Children that others made are no members: they let nobody in early, and nobody waits for them to leave.
 #[tokio::test]
-async fn curator_43_a_stray_child_is_no_member() {
+async fn curator_43_stray_child_is_not_counted_as_member() {
     let fixture = fixture("stray").await;
     let client = fixture.client().await;
     let stray = format!("{}/README", fixture.path);
     client.create(&stray, "").with_parents().await.unwrap();
-    let barrier = double(&fixture, &client, 2);
+    let barrier = double_barrier(&fixture, &client, 2);
     for _ in 0..2 {
         let early = with_timeout(barrier.enter_timeout(Duration::ZERO))
             .await

@@ -13,14 +13,14 @@ use zk_recipes::{
 };
 
 /// Long enough for what does not wait for others.
-const BRIEFLY: Duration = Duration::from_millis(50);
+const SHORT_WAIT: Duration = Duration::from_millis(50);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cancel-{test}")).await
 }
 
 /// Drops a call in one way after the other, until it is done earlier, or waits for others. `round` makes one call and drops it as it is
-/// told; what it returns is what [`cut`] says.
+/// told; what it returns is what [`cancel_at`] says.
 async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
     for polls in 0.. {
         let after = round(DropPoint::AfterPoll(polls)).await;
@@ -33,9 +33,9 @@ async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
 }
 
 /// Whether `call` was dropped; not if it was done earlier, or is not woken any more.
-async fn cut<F: Future>(call: F, way: DropPoint) -> bool {
+async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     matches!(
-        tokio::time::timeout(BRIEFLY, drop_at(call, way)).await,
+        tokio::time::timeout(SHORT_WAIT, drop_at(call, point)).await,
         Ok(None)
     )
 }
@@ -43,11 +43,11 @@ async fn cut<F: Future>(call: F, way: DropPoint) -> bool {
 /// Sweeps questions, which change nothing.
 macro_rules! ask {
     ($($call:expr),* $(,)?) => {
-        $(sweep(async |way| cut($call, way).await).await;)*
+        $(sweep(async |point| cancel_at($call, point).await).await;)*
     };
 }
 
-async fn until_watches(fixture: &RecipeFixture, count: usize) {
+async fn wait_watch_count(fixture: &RecipeFixture, count: usize) {
     eventually(&format!("{count} watches"), WAIT_TIMEOUT, async || {
         (fixture.watches().await == count).then_some(())
     })
@@ -55,24 +55,24 @@ async fn until_watches(fixture: &RecipeFixture, count: usize) {
 }
 
 #[tokio::test]
-async fn questions_that_are_dropped_leave_no_watch() {
+async fn cancelled_queries_leak_no_watches() {
     let fixture = fixture("questions").await;
-    let (client, asks) = (fixture.client().await, fixture.client().await);
-    let below = |name: &str| format!("{}/{name}", fixture.path);
-    let leader = LeaderLatch::start(&client, below("latch")).unwrap();
+    let (client, querier) = (fixture.client().await, fixture.client().await);
+    let child_path = |name: &str| format!("{}/{name}", fixture.path);
+    let leader = LeaderLatch::start(&client, child_path("latch")).unwrap();
     drop(with_timeout(leader.leadership()).await.unwrap());
-    let waits = LeaderLatch::start(&asks, below("latch")).unwrap();
+    let follower = LeaderLatch::start(&querier, child_path("latch")).unwrap();
     eventually("the second one waits", WAIT_TIMEOUT, async || {
-        (waits.position().await.unwrap() == Some(1)).then_some(())
+        (follower.position().await.unwrap() == Some(1)).then_some(())
     })
     .await;
-    let member = GroupMember::join(&client, below("group"), "ada", "").unwrap();
+    let member = GroupMember::join(&client, child_path("group"), "ada", "").unwrap();
     with_timeout(member.wait_created()).await.unwrap();
     let (observer, selector, group, barrier) = (
-        LeaderObserver::new(&asks, below("latch")).unwrap(),
-        LeaderSelector::new(&asks, below("selector")).unwrap(),
-        Group::new(&asks, below("group")).unwrap(),
-        DistributedBarrier::new(&asks, below("barrier")).unwrap(),
+        LeaderObserver::new(&querier, child_path("latch")).unwrap(),
+        LeaderSelector::new(&querier, child_path("selector")).unwrap(),
+        Group::new(&querier, child_path("group")).unwrap(),
+        DistributedBarrier::new(&querier, child_path("barrier")).unwrap(),
     );
     with_timeout(barrier.set()).await.unwrap();
     // Everything that stays has its watches.
@@ -83,18 +83,18 @@ async fn questions_that_are_dropped_leave_no_watch() {
     })
     .await;
     ask![
-        waits.participants(),
-        waits.leader(),
-        waits.position(),
-        waits.explain(),
-        waits.leadership(),
-        waits.leadership_timeout(WAIT_TIMEOUT),
+        follower.participants(),
+        follower.leader(),
+        follower.position(),
+        follower.explain(),
+        follower.leadership(),
+        follower.leadership_timeout(WAIT_TIMEOUT),
         selector.participants(),
         selector.leader(),
         selector.position(),
         observer.leader(),
         async { observer.changes().next().await },
-        async { waits.state_changes().next().await },
+        async { follower.state_changes().next().await },
         group.members(),
         async { group.changes().next().await },
         member.wait_created(),
@@ -102,67 +102,67 @@ async fn questions_that_are_dropped_leave_no_watch() {
         barrier.wait(),
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
-    until_watches(&fixture, watches).await;
+    wait_watch_count(&fixture, watches).await;
     // Whoever waited in vain has his place still.
-    assert_eq!(waits.position().await.unwrap(), Some(1));
+    assert_eq!(follower.position().await.unwrap(), Some(1));
     with_timeout(leader.close()).await.unwrap();
-    drop(with_timeout(waits.leadership()).await.unwrap());
+    drop(with_timeout(follower.leadership()).await.unwrap());
 }
 
 /// To close, to leave and to remove goes on in the background.
 #[tokio::test]
-async fn an_end_that_is_dropped_anywhere_is_finished_by_others() {
+async fn cancelled_close_and_leave_complete_in_background() {
     let fixture = fixture("ends").await;
     let client = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
-    sweep(async |way| {
+    sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         drop(with_timeout(latch.leadership()).await.unwrap());
-        let cut = cut(latch.close(), way).await;
+        let cancelled = cancel_at(latch.close(), point).await;
         fixture.wait_clean(&client).await;
-        cut
+        cancelled
     })
     .await;
     let leader = LeaderLatch::start(&client, &fixture.path).unwrap();
     drop(with_timeout(leader.leadership()).await.unwrap());
-    sweep(async |way| {
+    sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         fixture.wait_children(&client, 2).await;
-        let cut = cut(latch.close(), way).await;
+        let cancelled = cancel_at(latch.close(), point).await;
         fixture.wait_children(&client, 1).await;
-        cut
+        cancelled
     })
     .await;
     with_timeout(leader.close()).await.unwrap();
     for persistent in [false, true] {
-        sweep(async |way| {
+        sweep(async |point| {
             let node = PersistentNode::builder(&client, path);
             let node = if persistent { node.persistent() } else { node };
             let node = node.start().unwrap();
             with_timeout(node.wait_created()).await.unwrap();
-            let cut = cut(node.close(), way).await;
+            let cancelled = cancel_at(node.close(), point).await;
             fixture.wait_clean(&client).await;
-            cut
+            cancelled
         })
         .await;
     }
-    sweep(async |way| {
+    sweep(async |point| {
         let member = GroupMember::join(&client, &fixture.path, "ada", "").unwrap();
         with_timeout(member.wait_created()).await.unwrap();
-        let cut = cut(member.leave(), way).await;
+        let cancelled = cancel_at(member.leave(), point).await;
         fixture.wait_clean(&client).await;
-        cut
+        cancelled
     })
     .await;
 }
 
 /// What was to be written is written, however little of the call was left to run.
 #[tokio::test]
-async fn data_whose_writing_is_dropped_are_written() {
+async fn cancelled_set_data_still_writes() {
     let fixture = fixture("data").await;
     let client = fixture.client().await;
     let path = &format!("{}/ada", fixture.path);
-    let until_data = async |data: &str| {
+    let wait_data = async |data: &str| {
         eventually(data, WAIT_TIMEOUT, async || {
             let node = client.get_data(path).await.unwrap();
             (node.data == data.as_bytes()).then_some(())
@@ -172,46 +172,46 @@ async fn data_whose_writing_is_dropped_are_written() {
     let mut round = 0;
     let member = GroupMember::join(&client, &fixture.path, "ada", "").unwrap();
     with_timeout(member.wait_created()).await.unwrap();
-    sweep(async |way| {
+    sweep(async |point| {
         round += 1;
-        let cut = cut(member.set_data(round.to_string()), way).await;
+        let cancelled = cancel_at(member.set_data(round.to_string()), point).await;
         // A call that never ran has done nothing.
-        if !matches!(way, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
-            until_data(&round.to_string()).await;
+        if !matches!(point, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
+            wait_data(&round.to_string()).await;
         }
-        cut
+        cancelled
     })
     .await;
     with_timeout(member.leave()).await.unwrap();
     let ttl = Duration::from_secs(60);
     let node = PersistentTtlNode::start(&client, path, "", ttl).unwrap();
     with_timeout(node.wait_created()).await.unwrap();
-    sweep(async |way| {
+    sweep(async |point| {
         round += 1;
-        let cut = cut(node.set_data(round.to_string()), way).await;
-        if !matches!(way, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
-            until_data(&round.to_string()).await;
+        let cancelled = cancel_at(node.set_data(round.to_string()), point).await;
+        if !matches!(point, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
+            wait_data(&round.to_string()).await;
         }
-        cut
+        cancelled
     })
     .await;
 }
 
 /// Whether a barrier was set or removed is unknown then; the next call works all the same.
 #[tokio::test]
-async fn a_barrier_whose_change_is_dropped_can_be_changed_again() {
+async fn barrier_is_usable_after_cancelled_set_or_remove() {
     let fixture = fixture("barrier").await;
     let client = fixture.client().await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    sweep(async |way| {
-        let set = cut(barrier.set(), way).await;
+    sweep(async |point| {
+        let set = cancel_at(barrier.set(), point).await;
         with_timeout(barrier.set()).await.unwrap();
         assert!(
             !with_timeout(barrier.wait_timeout(Duration::ZERO))
                 .await
                 .unwrap()
         );
-        let removed = cut(barrier.remove(), way).await;
+        let removed = cancel_at(barrier.remove(), point).await;
         with_timeout(barrier.remove()).await.unwrap();
         with_timeout(barrier.wait()).await.unwrap();
         set || removed
@@ -222,29 +222,29 @@ async fn a_barrier_whose_change_is_dropped_can_be_changed_again() {
 
 /// A member that gives up entering is not there; one that gives up leaving has left. The others wait for neither.
 #[tokio::test]
-async fn members_of_a_double_barrier_who_give_up_keep_nobody() {
+async fn cancelled_double_barrier_member_does_not_block_others() {
     let fixture = fixture("double").await;
     let client = fixture.client().await;
-    let alone = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
-    sweep(async |way| {
-        let cut = cut(alone.enter_timeout(WAIT_TIMEOUT), way).await;
+    let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
+    sweep(async |point| {
+        let cancelled = cancel_at(barrier.enter_timeout(WAIT_TIMEOUT), point).await;
         fixture.wait_clean(&client).await;
-        cut
+        cancelled
     })
     .await;
-    sweep(async |way| {
-        let (one, two) = tokio::join!(with_timeout(alone.enter()), with_timeout(alone.enter()));
-        let cut = cut(one.unwrap().leave(), way).await;
+    sweep(async |point| {
+        let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));
+        let cancelled = cancel_at(one.unwrap().leave(), point).await;
         with_timeout(two.unwrap().leave()).await.unwrap();
         fixture.wait_clean(&client).await;
-        cut
+        cancelled
     })
     .await;
 }
 
 /// Streams whose `next` is dropped again and again tell everything all the same.
 #[tokio::test]
-async fn changes_are_told_however_often_the_question_is_dropped() {
+async fn change_streams_lose_nothing_when_next_is_cancelled() {
     let fixture = fixture("changes").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = format!("{}/group", fixture.path);
@@ -260,7 +260,7 @@ async fn changes_are_told_however_often_the_question_is_dropped() {
         for member in &members {
             with_timeout(member.wait_created()).await.unwrap();
         }
-        let all_told = async {
+        let caught_up = async {
             while !known.iter().eq(members.iter().map(GroupMember::id)) {
                 let Some(change) = drop_after(changes.next(), 1).await else {
                     // A yield would keep virtual time from advancing.
@@ -268,15 +268,15 @@ async fn changes_are_told_however_often_the_question_is_dropped() {
                     continue;
                 };
                 let change = change.expect("the stream goes on").unwrap();
-                for gone in &change.left {
-                    assert!(known.remove(&gone.id), "{change:?}");
+                for left in &change.left {
+                    assert!(known.remove(&left.id), "{change:?}");
                 }
-                for new in &change.joined {
-                    assert!(known.insert(new.id.clone()), "{change:?}");
+                for joined in &change.joined {
+                    assert!(known.insert(joined.id.clone()), "{change:?}");
                 }
             }
         };
-        with_timeout(all_told).await;
+        with_timeout(caught_up).await;
     }
 
     let path = format!("{}/latch", fixture.path);
@@ -285,19 +285,19 @@ async fn changes_are_told_however_often_the_question_is_dropped() {
         let id = round.to_string();
         let latch = LeaderLatch::builder(&client, &path).id(&id).start();
         let mut latch = Some(latch.unwrap());
-        for wanted in [Some(&*id), None] {
-            let told = async {
+        for expected in [Some(&*id), None] {
+            let observed = async {
                 loop {
-                    if let Some(told) = drop_after(leaders.next(), 1).await {
-                        let told = told.expect("the stream goes on").unwrap();
-                        if told.as_ref().map(|leader| leader.id()).as_deref() == wanted {
+                    if let Some(change) = drop_after(leaders.next(), 1).await {
+                        let change = change.expect("the stream goes on").unwrap();
+                        if change.as_ref().map(|leader| leader.id()).as_deref() == expected {
                             return;
                         }
                     }
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            with_timeout(told).await;
+            with_timeout(observed).await;
             if let Some(latch) = latch.take() {
                 with_timeout(latch.close()).await.unwrap();
             }

@@ -16,9 +16,9 @@ use zk_recipes::{
     TransactionCoordinator,
 };
 
-use super::recipe_queue::{drain, next};
+use super::recipe_queue::{drain, next_delivery};
 
-const BRIEFLY: Duration = Duration::from_millis(100);
+const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// An id that makes a put fail, because it is not valid in a path.
 const BAD_ID: &str = "no\0name";
 
@@ -51,13 +51,13 @@ async fn cancelled_flush_keeps_the_error_of_a_put() {
     let fixture = fixture("flush").await;
     let client = fixture.client().await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
-    for way in drop_points(2) {
+    for point in drop_points(2) {
         queue.put("1", BAD_ID).in_background().await.unwrap();
-        let result = match with_timeout(drop_at(queue.flush(), way)).await {
+        let result = match with_timeout(drop_at(queue.flush(), point)).await {
             Some(result) => result,
             None => with_timeout(queue.flush()).await,
         };
-        assert!(result.is_err(), "{way:?}");
+        assert!(result.is_err(), "{point:?}");
         with_timeout(queue.flush()).await.unwrap();
     }
 }
@@ -69,7 +69,7 @@ async fn flush_cancelled_while_waiting_for_an_ack_keeps_both_errors() {
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for put_fails in [false, true] {
         queue.put("1", "id").await.unwrap();
-        let delivery = next(&mut queue.consume()).await;
+        let delivery = next_delivery(&mut queue.consume()).await;
         if put_fails {
             queue.put("2", BAD_ID).in_background().await.unwrap();
         } else {
@@ -78,7 +78,7 @@ async fn flush_cancelled_while_waiting_for_an_ack_keeps_both_errors() {
         }
         proxy.stall(Direction::ToServer, true);
         delivery.ack_in_background().await;
-        timeout(BRIEFLY, queue.flush()).await.unwrap_err();
+        timeout(SHORT_WAIT, queue.flush()).await.unwrap_err();
         proxy.heal();
         with_timeout(queue.flush()).await.unwrap_err();
         with_timeout(queue.flush()).await.unwrap();
@@ -118,9 +118,9 @@ async fn at_most_once_consumer_removes_nothing_without_a_waiting_caller() {
     for as_stream in [false, true] {
         if as_stream {
             let next = std::future::poll_fn(|cx| Pin::new(&mut consumer).poll_next(cx));
-            timeout(BRIEFLY, next).await.unwrap_err();
+            timeout(SHORT_WAIT, next).await.unwrap_err();
         } else {
-            timeout(BRIEFLY, consumer.next()).await.unwrap_err();
+            timeout(SHORT_WAIT, consumer.next()).await.unwrap_err();
         }
         queue.put("1").await.unwrap();
         stable_request_count(&client, &proxy).await;
@@ -142,11 +142,11 @@ async fn item_removed_for_a_cancelled_call_is_not_lost() {
         match then {
             "next" => {
                 proxy.heal();
-                assert_eq!(item_text(&next(&mut consumer).await), then);
+                assert_eq!(item_text(&next_delivery(&mut consumer).await), then);
                 assert!(with_timeout(consumer.close()).await.is_empty());
             }
             "close" => {
-                timeout(BRIEFLY, consumer.close()).await.unwrap_err();
+                timeout(SHORT_WAIT, consumer.close()).await.unwrap_err();
                 proxy.heal();
                 let left = with_timeout(consumer.close()).await.into_iter();
                 let left: Vec<_> = left.map(|item| item_text(&item.unwrap())).collect();
@@ -204,10 +204,10 @@ async fn cancelled_requeue_of_a_removed_item_completes() {
     let mut consumer = queue.consume_at_most_once();
     queue.put("1").await.unwrap();
     // A future that is never polled just drops the delivery.
-    for way in drop_points(3).skip(2) {
-        let delivery = next(&mut consumer).await;
+    for point in drop_points(3).skip(2) {
+        let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), "1");
-        if let Some(requeued) = with_timeout(drop_at(delivery.requeue(), way)).await {
+        if let Some(requeued) = with_timeout(drop_at(delivery.requeue(), point)).await {
             requeued.unwrap();
         }
     }
@@ -220,14 +220,14 @@ async fn cancelled_take_leaves_its_item_to_the_next_call() {
     let fixture = fixture("take").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = SimpleDistributedQueue::new(&client, &fixture.path).unwrap();
-    for way in drop_points(5) {
+    for point in drop_points(5) {
         queue.put_all(["1", "2"]).await.unwrap();
-        let first = match with_timeout(drop_at(queue.take(), way)).await {
+        let first = match with_timeout(drop_at(queue.take(), point)).await {
             Some(first) => first,
             None => with_timeout(queue.clone().take()).await,
         };
-        assert_eq!(first.unwrap(), "1", "{way:?}");
-        assert_eq!(queue.poll().await.unwrap().unwrap(), "2", "{way:?}");
+        assert_eq!(first.unwrap(), "1", "{point:?}");
+        assert_eq!(queue.poll().await.unwrap().unwrap(), "2", "{point:?}");
     }
 
     queue.put_all(["1", "2"]).await.unwrap();
@@ -292,9 +292,9 @@ async fn errors_of_cancelled_set_data_and_close_become_background_errors() {
         let error = error.downcast_ref::<zk_recipes::Error>().unwrap();
         assert_eq!(error.code(), Some(ErrorCode::NO_AUTH));
     };
-    for way in drop_points(2).skip(2) {
+    for point in drop_points(2).skip(2) {
         assert!(
-            with_timeout(drop_at(node.set_data("1"), way))
+            with_timeout(drop_at(node.set_data("1"), point))
                 .await
                 .is_none()
         );

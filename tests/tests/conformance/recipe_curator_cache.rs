@@ -13,38 +13,41 @@ async fn fixture(test: &str) -> RecipeFixture {
 }
 
 /// A client of a server as it is, and one of a server before 3.6.
-async fn both(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
+async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
     let new = fixture.proxied(LONG_SESSION).await;
     let proxy = fixture.server.proxy().await;
     proxy.emulate_pre_3_6(true);
-    let old = proxy.client(LONG_SESSION).await;
-    [new, (old, proxy)]
+    let legacy = proxy.client(LONG_SESSION).await;
+    [new, (legacy, proxy)]
 }
 
 /// CURATOR-388: its path may be missing, deleted and made again.
 #[tokio::test]
-async fn curator_388_it_has_what_the_server_has_and_tells_each_change() {
+async fn curator_388_cache_tracks_server_and_reports_each_change() {
     let fixture = fixture("life").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
-    for (client, _proxy) in both(&fixture).await {
+    let root = &fixture.path;
+    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
         // Before there is a node, and through its end and its return.
-        let cache = CuratorCache::start(&client, top).unwrap();
+        let cache = CuratorCache::start(&client, root).unwrap();
         with_timeout(cache.wait_live()).await.unwrap();
-        assert!(cache.snapshot().is_empty() && cache.get(top).is_none());
+        assert!(cache.snapshot().is_empty() && cache.get(root).is_none());
         let mut reader = ChangeReplayer::new(cache.changes());
         assert_eq!(reader.wait_live().await, ["live"]);
         for _ in 0..2 {
-            let (a, b) = (&format!("{top}/a"), &format!("{top}/a/b"));
+            let (a, b) = (&format!("{root}/a"), &format!("{root}/a/b"));
             writer.create(b, "1").with_parents().await.unwrap();
-            let told = reader
-                .wait_for_nodes(&server_nodes(&writer, top).await)
+            let events = reader
+                .wait_for_nodes(&server_nodes(&writer, root).await)
                 .await;
-            assert_eq!(told, [top, a, b].map(|path| format!("+ {path}")));
+            assert_eq!(events, [root, a, b].map(|path| format!("+ {path}")));
             with_timeout(cache.sync()).await.unwrap();
-            let kept = cache.snapshot();
-            assert_eq!((kept.len(), kept.get(b).unwrap().data()), (3, &b"1"[..]));
-            assert_eq!(cache.children(a), [kept.get(b).unwrap()]);
+            let snapshot = cache.snapshot();
+            assert_eq!(
+                (snapshot.len(), snapshot.get(b).unwrap().data()),
+                (3, &b"1"[..])
+            );
+            assert_eq!(cache.children(a), [snapshot.get(b).unwrap()]);
             assert_eq!(
                 (
                     cache.children(a)[0].name(),
@@ -54,44 +57,44 @@ async fn curator_388_it_has_what_the_server_has_and_tells_each_change() {
             );
 
             writer.set_data(b, "2").await.unwrap();
-            let told = reader
-                .wait_for_nodes(&server_nodes(&writer, top).await)
+            let events = reader
+                .wait_for_nodes(&server_nodes(&writer, root).await)
                 .await;
-            assert_eq!(told, [format!("= {b}")]);
+            assert_eq!(events, [format!("= {b}")]);
             assert_eq!(cache.get(b).unwrap().data(), b"2");
             assert_eq!(cache.get(b).unwrap().stat().version, 1);
 
-            writer.delete(top).with_children().await.unwrap();
-            let told = reader
-                .wait_for_nodes(&server_nodes(&writer, top).await)
+            writer.delete(root).with_children().await.unwrap();
+            let events = reader
+                .wait_for_nodes(&server_nodes(&writer, root).await)
                 .await;
-            assert_eq!(told, [b, a, top].map(|path| format!("- {path}")));
+            assert_eq!(events, [b, a, root].map(|path| format!("- {path}")));
             assert!(cache.snapshot().is_empty() && cache.children(a).is_empty());
-            assert_eq!(kept.get(b).unwrap().data(), b"1");
+            assert_eq!(snapshot.get(b).unwrap().data(), b"1");
         }
         assert!(cache.state().is_live());
         drop(cache);
         fixture.wait_clean(&writer).await;
-        assert_eq!(client.exists(top).await.unwrap(), None);
+        assert_eq!(client.exists(root).await.unwrap(), None);
     }
 }
 
 /// `NodeCache` and `PathChildrenCache`, in a namespace.
 #[tokio::test]
-async fn it_goes_as_deep_as_it_is_told_and_keeps_what_it_is_told() {
+async fn max_depth_and_without_data_limit_cache_contents() {
     let fixture = fixture("depth").await;
     let writer = fixture.client().await;
-    let path = |below: &str| format!("{}/top{below}", fixture.path);
+    let path = |suffix: &str| format!("{}/top{suffix}", fixture.path);
     writer
         .create(path("/a/b/c"), "data")
         .with_parents()
         .await
         .unwrap();
-    for (client, _proxy) in both(&fixture).await {
+    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
         let client = client.with_namespace(&fixture.path).unwrap();
-        let start = |levels| {
+        let start = |depth| {
             let cache = CuratorCache::builder(&client, "/top");
-            cache.max_depth(levels).start().unwrap()
+            cache.max_depth(depth).start().unwrap()
         };
         let caches = [start(0), start(1), start(2), start(usize::MAX)];
         let without_data = CuratorCache::builder(&client, "/top")
@@ -122,132 +125,132 @@ async fn it_goes_as_deep_as_it_is_told_and_keeps_what_it_is_told() {
 }
 
 #[tokio::test]
-async fn nodes_that_may_not_be_read_are_left_out() {
+async fn unreadable_nodes_are_omitted() {
     let fixture = fixture("acl").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
+    let root = &fixture.path;
     let unreadable = || {
         vec![Acl {
             perms: Perms(Perms::ALL.0 & !Perms::READ.0),
             id: Id::anyone(),
         }]
     };
-    let secret = format!("{top}/secret");
-    writer.create(top, "").await.unwrap();
+    let secret = format!("{root}/secret");
+    writer.create(root, "").await.unwrap();
     writer.create(&secret, "").acl(unreadable()).await.unwrap();
     writer.create(format!("{secret}/below"), "").await.unwrap();
-    for (client, _proxy) in both(&fixture).await {
-        let cache = CuratorCache::start(&client, top).unwrap();
+    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
+        let cache = CuratorCache::start(&client, root).unwrap();
         with_timeout(cache.wait_live()).await.unwrap();
         writer
             .set_data(format!("{secret}/below"), "")
             .await
             .unwrap();
-        writer.create(format!("{top}/open"), "").await.unwrap();
+        writer.create(format!("{root}/open"), "").await.unwrap();
         with_timeout(cache.sync()).await.unwrap();
         let found = cache.snapshot();
         let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
-        assert_eq!(found, [top.clone(), format!("{top}/open")]);
+        assert_eq!(found, [root.clone(), format!("{root}/open")]);
 
         // Whoever may read nothing at all is told so, and goes on trying.
-        let nothing = CuratorCache::start(&client, &secret).unwrap();
-        let error = with_timeout(nothing.wait_live()).await.unwrap_err();
+        let denied = CuratorCache::start(&client, &secret).unwrap();
+        let error = with_timeout(denied.wait_live()).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
-        assert!(matches!(nothing.state(), CacheState::Refused(_)));
-        assert!(with_timeout(nothing.sync()).await.is_err());
+        assert!(matches!(denied.state(), CacheState::Refused(_)));
+        assert!(with_timeout(denied.sync()).await.is_err());
         writer
             .set_acl(&secret, vec![Acl::open_unsafe()])
             .await
             .unwrap();
-        let mut reader = ChangeReplayer::new(nothing.changes());
+        let mut reader = ChangeReplayer::new(denied.changes());
         reader
             .wait_for_nodes(&server_nodes(&writer, &secret).await)
             .await;
-        assert!(nothing.state().is_live());
+        assert!(denied.state().is_live());
         writer.set_acl(&secret, unreadable()).await.unwrap();
-        writer.delete(format!("{top}/open")).await.unwrap();
+        writer.delete(format!("{root}/open")).await.unwrap();
     }
     writer
         .set_acl(&secret, vec![Acl::open_unsafe()])
         .await
         .unwrap();
-    writer.delete(top).with_children().await.unwrap();
+    writer.delete(root).with_children().await.unwrap();
 }
 
 /// Many nodes are asked for at once. Each of them is short enough, and all together are not.
 #[tokio::test]
-async fn a_client_that_takes_short_answers_has_every_node() {
-    const BYTES: usize = 60_000;
+async fn cache_loads_all_nodes_with_small_reply_limit() {
+    const NODE_BYTES: usize = 60_000;
     let fixture = fixture("short-answers").await;
     let writer = fixture.client().await;
     let path = |number: usize| format!("{}/{number:02}", fixture.path);
     for number in 0..30 {
-        let create = writer.create(path(number), vec![7; BYTES]);
+        let create = writer.create(path(number), vec![7; NODE_BYTES]);
         create.with_parents().await.unwrap();
     }
     writer.sync(&fixture.path).await.unwrap();
-    let narrow = fixture.server.builder(LONG_SESSION);
-    let narrow = narrow.max_reply_bytes(0).connect().await.unwrap();
-    narrow.sync(&fixture.path).await.unwrap();
-    let cache = CuratorCache::start(&narrow, &fixture.path).unwrap();
+    let limited = fixture.server.builder(LONG_SESSION);
+    let limited = limited.max_reply_bytes(0).connect().await.unwrap();
+    limited.sync(&fixture.path).await.unwrap();
+    let cache = CuratorCache::start(&limited, &fixture.path).unwrap();
     with_timeout(cache.wait_live()).await.unwrap();
     assert_eq!(cache.snapshot().len(), 31);
     writer.set_data(path(3), "new").await.unwrap();
     with_timeout(cache.sync()).await.unwrap();
     assert_eq!(cache.get(path(3)).unwrap().data(), b"new");
-    assert_eq!(cache.get(path(4)).unwrap().data().len(), BYTES);
+    assert_eq!(cache.get(path(4)).unwrap().data().len(), NODE_BYTES);
 
-    let group = Group::new(&narrow, &fixture.path).unwrap();
+    let group = Group::new(&limited, &fixture.path).unwrap();
     assert_eq!(with_timeout(group.members()).await.unwrap().len(), 30);
 }
 
 /// CURATOR-690: more than 65,535 children. Each is read once, and many in one request.
 #[tokio::test]
 #[ignore = "slow: 70,000 nodes"]
-async fn curator_690_a_node_may_have_many_children() {
+async fn curator_690_cache_loads_70000_children_in_batches() {
     const CHILDREN: usize = 70_000;
     let fixture = fixture("many").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
-    writer.create(top, "").await.unwrap();
+    let root = &fixture.path;
+    writer.create(root, "").await.unwrap();
     for first in (0..CHILDREN).step_by(1000) {
         let mut multi = writer.multi();
         for number in first..first + 1000 {
-            multi.create(format!("{top}/{number}"), number.to_string());
+            multi.create(format!("{root}/{number}"), number.to_string());
         }
         multi.commit().await.unwrap();
     }
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let cache = CuratorCache::start(&client, top).unwrap();
+    let cache = CuratorCache::start(&client, root).unwrap();
     with_timeout(cache.wait_live()).await.unwrap();
     let found = cache.snapshot();
     assert_eq!(found.len(), 1 + CHILDREN);
     for number in 0..CHILDREN {
-        let node = found.get(format!("{top}/{number}")).unwrap();
+        let node = found.get(format!("{root}/{number}")).unwrap();
         assert_eq!(node.data(), number.to_string().as_bytes());
     }
     let reads = proxy.requests();
     let reads = reads.iter().filter(|op| **op != OpCode::PING).count();
     assert!(reads < CHILDREN / 30, "{reads} requests");
     drop(cache);
-    writer.delete(top).with_children().await.unwrap();
+    writer.delete(root).with_children().await.unwrap();
 }
 
 /// Two readers: one that reads, and one that does not.
 #[tokio::test]
-async fn a_slow_reader_is_told_the_last_state_of_each_node() {
+async fn slow_reader_receives_coalesced_changes() {
     let fixture = fixture("slow").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
-    let top = &fixture.path;
-    let path = |name: &str| format!("{top}/{name}");
+    let root = &fixture.path;
+    let path = |name: &str| format!("{root}/{name}");
     writer.create(path("a"), "").with_parents().await.unwrap();
     writer.create(path("b"), "").await.unwrap();
-    let cache = CuratorCache::start(&client, top).unwrap();
-    let (mut quick, mut slow) = (
+    let cache = CuratorCache::start(&client, root).unwrap();
+    let (mut fast, mut slow) = (
         ChangeReplayer::new(cache.changes()),
         ChangeReplayer::new(cache.changes()),
     );
-    quick.wait_live().await;
+    fast.wait_live().await;
     slow.wait_live().await;
     for number in 0..300 {
         writer
@@ -259,21 +262,21 @@ async fn a_slow_reader_is_told_the_last_state_of_each_node() {
         writer.create(path("c"), "").await.unwrap();
         writer.delete(path("c")).await.unwrap();
     }
-    let truth = server_nodes(&writer, top).await;
-    quick.wait_for_nodes(&truth).await;
+    let expected = server_nodes(&writer, root).await;
+    fast.wait_for_nodes(&expected).await;
     with_timeout(cache.sync()).await.unwrap();
     let [a, b] = ["a", "b"].map(path);
-    let told = [format!("- {b}"), format!("= {a}"), format!("+ {b}")];
-    assert_eq!(slow.wait_for_nodes(&truth).await, told);
-    assert_eq!(snapshot_nodes(&cache.snapshot()), truth);
+    let events = [format!("- {b}"), format!("= {a}"), format!("+ {b}")];
+    assert_eq!(slow.wait_for_nodes(&expected).await, events);
+    assert_eq!(snapshot_nodes(&cache.snapshot()), expected);
     drop(cache);
-    writer.delete(top).with_children().await.unwrap();
+    writer.delete(root).with_children().await.unwrap();
     fixture.wait_clean(&writer).await;
 }
 
 /// CURATOR-476: and leaves no watch.
 #[tokio::test]
-async fn curator_476_it_ends_with_its_last_handle_or_with_its_client() {
+async fn curator_476_cache_stops_on_last_drop_or_client_close() {
     let fixture = fixture("end").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "on").await.unwrap();
@@ -281,16 +284,16 @@ async fn curator_476_it_ends_with_its_last_handle_or_with_its_client() {
     let error = CuratorCache::start(&client, "a").unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
-    let same = cache.clone();
+    let clone = cache.clone();
     with_timeout(cache.wait_live()).await.unwrap();
-    let (mut changes, kept) = (cache.changes(), cache.snapshot());
+    let (mut changes, snapshot) = (cache.changes(), cache.snapshot());
     drop(cache);
-    assert!(same.state().is_live());
-    drop(same);
+    assert!(clone.state().is_live());
+    drop(clone);
     // What was there is told before the end.
     assert!(with_timeout(changes.next()).await.unwrap().is_ok());
     while with_timeout(changes.next()).await.is_some() {}
-    assert_eq!(kept.get(&fixture.path).unwrap().data(), b"on");
+    assert_eq!(snapshot.get(&fixture.path).unwrap().data(), b"on");
 
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
     with_timeout(cache.wait_live()).await.unwrap();
@@ -314,7 +317,7 @@ async fn curator_476_it_ends_with_its_last_handle_or_with_its_client() {
 /// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then closes
 /// the connection. Each cache must see its rejection, even while a write is in flight.
 #[tokio::test]
-async fn caches_on_one_busy_client_all_fall_back_to_one_shot_watches() {
+async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
     let fixture = fixture("fallback").await;
     let proxy = fixture.server.proxy().await;
     let client = proxy.client(LONG_SESSION).await;

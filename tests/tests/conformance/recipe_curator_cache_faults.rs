@@ -13,33 +13,33 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
 }
 
-async fn client(fixture: &RecipeFixture, is_old: bool) -> (Client, Proxy) {
+async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, Proxy) {
     let proxy = fixture.server.proxy().await;
-    proxy.emulate_pre_3_6(is_old);
+    proxy.emulate_pre_3_6(is_pre_3_6);
     (proxy.client(LONG_SESSION).await, proxy)
 }
 
 /// CURATOR-391, and what a version and a number of children do not show: a node that was deleted and made again looks as before.
 #[tokio::test]
-async fn fs_r16_what_happens_in_a_gap_is_told_and_nothing_else() {
+async fn fs_r16_reconnect_reports_exactly_the_missed_changes() {
     let fixture = fixture("gap").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
-    let path = |name: &str| format!("{top}/{name}");
-    let make = async |name: &str| {
+    let root = &fixture.path;
+    let path = |name: &str| format!("{root}/{name}");
+    let create_with_child = async |name: &str| {
         let child = format!("{}/child", path(name));
         writer.create(child, "").with_parents().await.unwrap();
     };
-    for is_old in [false, true] {
-        let (client, proxy) = client(&fixture, is_old).await;
+    for is_pre_3_6 in [false, true] {
+        let (client, proxy) = proxied_client(&fixture, is_pre_3_6).await;
         for name in ["gone", "made-again", "same", "written"] {
-            make(name).await;
+            create_with_child(name).await;
         }
         // In an ensemble, the cache's server may lag behind the writer's.
-        client.sync(top).await.unwrap();
-        let cache = CuratorCache::start(&client, top).unwrap();
-        let mut reader = ChangeReplayer::new(cache.changes());
-        reader.wait_live().await;
+        client.sync(root).await.unwrap();
+        let cache = CuratorCache::start(&client, root).unwrap();
+        let mut replayer = ChangeReplayer::new(cache.changes());
+        replayer.wait_live().await;
         for is_new_session in [false, true] {
             proxy.refuse(true);
             proxy.disconnect_all();
@@ -51,18 +51,18 @@ async fn fs_r16_what_happens_in_a_gap_is_told_and_nothing_else() {
                 .with_children()
                 .await
                 .unwrap();
-            make("made-again").await;
+            create_with_child("made-again").await;
             writer.set_data(path("written"), "now").await.unwrap();
-            make("new").await;
+            create_with_child("new").await;
             if is_new_session {
                 fixture.kill_session(&client).await;
             }
             proxy.refuse(false);
-            let truth = server_nodes(&writer, top).await;
-            let mut told = reader.wait_for_nodes(&truth).await;
-            assert_eq!(told.first().unwrap(), "stale");
-            told.retain(|told| !["stale", "live"].contains(&&**told));
-            told.sort();
+            let server_state = server_nodes(&writer, root).await;
+            let mut events = replayer.wait_for_nodes(&server_state).await;
+            assert_eq!(events.first().unwrap(), "stale");
+            events.retain(|event| !["stale", "live"].contains(&&**event));
+            events.sort();
             let mut expected = [
                 ["+", "made-again"],
                 ["+", "made-again/child"],
@@ -74,28 +74,28 @@ async fn fs_r16_what_happens_in_a_gap_is_told_and_nothing_else() {
                 ["-", "made-again/child"],
                 ["=", "written"],
             ]
-            .map(|[what, name]| format!("{what} {}", path(name)));
+            .map(|[op, name]| format!("{op} {}", path(name)));
             expected.sort();
             assert_eq!(
-                told, expected,
-                "old: {is_old}, new session: {is_new_session}"
+                events, expected,
+                "old: {is_pre_3_6}, new session: {is_new_session}"
             );
             assert!(cache.state().is_live());
             writer.delete(path("new")).with_children().await.unwrap();
-            make("gone").await;
-            reader
-                .wait_for_nodes(&server_nodes(&writer, top).await)
+            create_with_child("gone").await;
+            replayer
+                .wait_for_nodes(&server_nodes(&writer, root).await)
                 .await;
         }
         drop(cache);
-        writer.delete(top).with_children().await.unwrap();
+        writer.delete(root).with_children().await.unwrap();
         fixture.wait_clean(&writer).await;
     }
 }
 
 /// CURATOR-328: it is started while there is no server.
 #[tokio::test]
-async fn curator_328_it_may_start_without_a_connection() {
+async fn curator_328_cache_starts_while_disconnected() {
     let fixture = fixture("offline").await;
     let writer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -103,11 +103,11 @@ async fn curator_328_it_may_start_without_a_connection() {
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
-    let mut reader = ChangeReplayer::new(cache.changes());
+    let mut replayer = ChangeReplayer::new(cache.changes());
     assert!(matches!(cache.state(), CacheState::Loading));
     writer.create(&fixture.path, "on").await.unwrap();
     proxy.refuse(false);
-    reader
+    replayer
         .wait_for_nodes(&server_nodes(&writer, &fixture.path).await)
         .await;
     writer.delete(&fixture.path).await.unwrap();
@@ -115,50 +115,50 @@ async fn curator_328_it_may_start_without_a_connection() {
 
 /// Any number of writers, connections and sessions that come and go: a reader who applies what he is told has what the server has.
 #[tokio::test]
-async fn fs_r16_it_is_equal_to_the_server_after_any_weather() {
+async fn fs_r16_cache_converges_after_random_faults() {
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
-    let mut paths = vec![top.clone()];
+    let root = &fixture.path;
+    let mut paths = vec![root.clone()];
     for parent in 0..7 {
         paths.extend(["a", "b"].map(|name| format!("{}/{name}", paths[parent])));
     }
-    for is_old in [false, true] {
-        let (client, proxy) = client(&fixture, is_old).await;
-        let cache = CuratorCache::start(&client, top).unwrap();
-        let mut reader = ChangeReplayer::new(cache.changes());
+    for is_pre_3_6 in [false, true] {
+        let (client, proxy) = proxied_client(&fixture, is_pre_3_6).await;
+        let cache = CuratorCache::start(&client, root).unwrap();
+        let mut replayer = ChangeReplayer::new(cache.changes());
         for round in 0..30 {
-            for _ in 0..random.u8(..20) {
-                let path = &*paths[random.usize(..paths.len())];
+            for _ in 0..rng.u8(..20) {
+                let path = &*paths[rng.usize(..paths.len())];
                 // Some are refused, for there is a node or none.
-                let _ = match random.u8(..5) {
+                let _ = match rng.u8(..5) {
                     0 => writer.delete(path).await,
                     1 | 2 => writer.create(path, "").await.map(drop),
                     _ => writer
-                        .set_data(path, random.u8(..).to_string())
+                        .set_data(path, rng.u8(..).to_string())
                         .await
                         .map(drop),
                 };
-                if random.u8(..15) == 0 {
+                if rng.u8(..15) == 0 {
                     proxy.disconnect_all();
                 }
             }
             if round % 10 == 9 {
                 fixture.kill_session(&client).await;
             }
-            let truth = server_nodes(&writer, top).await;
+            let server_state = server_nodes(&writer, root).await;
             // The same may have been there before, and what happened in between is still to come.
             eventually("the cache is equal", WAIT_TIMEOUT, async || {
-                (snapshot_nodes(&cache.snapshot()) == truth).then_some(())
+                (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
             })
             .await;
-            reader.wait_for_nodes(&truth).await;
+            replayer.wait_for_nodes(&server_state).await;
         }
         drop(cache);
-        if writer.exists(top).await.unwrap().is_some() {
-            writer.delete(top).with_children().await.unwrap();
+        if writer.exists(root).await.unwrap().is_some() {
+            writer.delete(root).with_children().await.unwrap();
         }
         fixture.wait_clean(&writer).await;
     }
@@ -166,73 +166,73 @@ async fn fs_r16_it_is_equal_to_the_server_after_any_weather() {
 
 /// Several caches of one client do not disturb each other, nor do other watches.
 #[tokio::test]
-async fn several_caches_share_a_session() {
+async fn caches_sharing_session_are_independent() {
     let fixture = fixture("several").await;
     let writer = fixture.client().await;
-    let top = &fixture.path;
-    for is_old in [false, true] {
-        let (client, _proxy) = client(&fixture, is_old).await;
-        let first = CuratorCache::start(&client, top).unwrap();
-        let second = CuratorCache::start(&client, top).unwrap();
-        let node = CuratorCache::builder(&client, top)
+    let root = &fixture.path;
+    for is_pre_3_6 in [false, true] {
+        let (client, _proxy) = proxied_client(&fixture, is_pre_3_6).await;
+        let first = CuratorCache::start(&client, root).unwrap();
+        let second = CuratorCache::start(&client, root).unwrap();
+        let single_node = CuratorCache::builder(&client, root)
             .single_node()
             .start()
             .unwrap();
-        for cache in [&first, &second, &node] {
+        for cache in [&first, &second, &single_node] {
             with_timeout(cache.wait_live()).await.unwrap();
         }
         drop(first);
         writer
-            .create(format!("{top}/a"), "")
+            .create(format!("{root}/a"), "")
             .with_parents()
             .await
             .unwrap();
-        for (cache, len) in [(&second, 2), (&node, 1)] {
+        for (cache, len) in [(&second, 2), (&single_node, 1)] {
             with_timeout(cache.sync()).await.unwrap();
             assert_eq!(cache.snapshot().len(), len);
         }
         drop(second);
-        writer.set_data(top, "last").await.unwrap();
-        with_timeout(node.sync()).await.unwrap();
-        assert_eq!(node.get(top).unwrap().data(), b"last");
-        drop(node);
-        writer.delete(top).with_children().await.unwrap();
+        writer.set_data(root, "last").await.unwrap();
+        with_timeout(single_node.sync()).await.unwrap();
+        assert_eq!(single_node.get(root).unwrap().data(), b"last");
+        drop(single_node);
+        writer.delete(root).with_children().await.unwrap();
         fixture.wait_clean(&writer).await;
     }
 }
 
 #[tokio::test]
-async fn waits_that_are_dropped_anywhere_lose_nothing() {
+async fn cancelled_waits_lose_no_changes() {
     let fixture = fixture("dropped").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
-    let top = &fixture.path;
-    writer.create(top, "").await.unwrap();
-    let cache = CuratorCache::start(&client, top).unwrap();
+    let root = &fixture.path;
+    writer.create(root, "").await.unwrap();
+    let cache = CuratorCache::start(&client, root).unwrap();
     let mut changes = cache.changes();
-    let mut versions = Vec::new();
-    for way in drop_points(6) {
-        drop(drop_at(cache.wait_live(), way).await);
-        writer.set_data(top, "").await.unwrap();
-        drop(drop_at(cache.sync(), way).await);
-        if let Some(change) = drop_at(changes.next(), way).await {
-            versions.push(change.unwrap().unwrap());
+    let mut received = Vec::new();
+    for point in drop_points(6) {
+        drop(drop_at(cache.wait_live(), point).await);
+        writer.set_data(root, "").await.unwrap();
+        drop(drop_at(cache.sync(), point).await);
+        if let Some(change) = drop_at(changes.next(), point).await {
+            received.push(change.unwrap().unwrap());
         }
     }
     with_timeout(cache.sync()).await.unwrap();
-    let version = writer.get_data(top).await.unwrap().stat.version;
-    assert_eq!(cache.get(top).unwrap().stat().version, version);
-    while !versions.iter().any(|change| match change {
+    let version = writer.get_data(root).await.unwrap().stat.version;
+    assert_eq!(cache.get(root).unwrap().stat().version, version);
+    while !received.iter().any(|change| match change {
         zk_recipes::CacheChange::Created(node) => node.stat().version == version,
         zk_recipes::CacheChange::Changed { new, .. } => new.stat().version == version,
         _ => false,
     }) {
-        versions.push(with_timeout(changes.next()).await.unwrap().unwrap());
+        received.push(with_timeout(changes.next()).await.unwrap().unwrap());
     }
-    for way in drop_points(6) {
-        let cache = CuratorCache::start(&client, top).unwrap();
-        drop(drop_at(cache.wait_live(), way).await);
+    for point in drop_points(6) {
+        let cache = CuratorCache::start(&client, root).unwrap();
+        drop(drop_at(cache.wait_live(), point).await);
     }
     drop(cache);
-    writer.delete(top).await.unwrap();
+    writer.delete(root).await.unwrap();
     fixture.wait_clean(&writer).await;
 }

@@ -11,7 +11,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
 use zk_recipes::{CyclicBarrier, CyclicMember, Error, ErrorKind, Participant, PassedGeneration};
 
-const BRIEFLY: Duration = Duration::from_millis(50);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cyclic-{test}")).await
@@ -26,7 +26,9 @@ async fn join(barrier: &CyclicBarrier) -> CyclicMember {
 }
 
 /// Lets a member wait, and gives it back.
-fn waits(mut member: CyclicMember) -> JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)> {
+fn spawn_wait(
+    mut member: CyclicMember,
+) -> JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)> {
     tokio::spawn(async move {
         let passed = member.wait().await;
         (member, passed)
@@ -34,20 +36,23 @@ fn waits(mut member: CyclicMember) -> JoinHandle<(CyclicMember, Result<PassedGen
 }
 
 /// How many have arrived.
-async fn arrived(barrier: &CyclicBarrier) -> usize {
+async fn arrival_count(barrier: &CyclicBarrier) -> usize {
     let participants = barrier.participants().await.unwrap();
-    participants.iter().filter(|one| !one.is_holder()).count()
+    participants
+        .iter()
+        .filter(|participant| !participant.is_holder())
+        .count()
 }
 
-async fn until_arrived(barrier: &CyclicBarrier, count: usize) {
+async fn wait_arrivals(barrier: &CyclicBarrier, count: usize) {
     eventually(&format!("{count} have arrived"), WAIT_TIMEOUT, async || {
-        (arrived(barrier).await == count).then_some(())
+        (arrival_count(barrier).await == count).then_some(())
     })
     .await;
 }
 
 /// Nobody is there, and nothing is left but two containers, which the server deletes.
-async fn until_empty(fixture: &RecipeFixture, client: &Client) {
+async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
     eventually("nothing is left", WAIT_TIMEOUT, async || {
         let members = client.get_children(format!("{}/members", fixture.path));
         let members = members.await.unwrap().names;
@@ -59,64 +64,70 @@ async fn until_empty(fixture: &RecipeFixture, client: &Client) {
 
 /// What others put into the list takes no place, and nobody waits for it.
 #[tokio::test]
-async fn children_that_others_made_are_no_members() {
+async fn foreign_children_are_not_members() {
     let fixture = fixture("strangers").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
     let first = join(&barrier).await;
-    let strangers = ["README", "7-notes"].map(|name| format!("{}/members/{name}", fixture.path));
-    for stranger in &strangers {
-        client.create(stranger, "").await.unwrap();
+    let foreign_nodes =
+        ["README", "7-notes"].map(|name| format!("{}/members/{name}", fixture.path));
+    for node in &foreign_nodes {
+        client.create(node, "").await.unwrap();
     }
     let second = join(&barrier).await;
     assert_eq!(barrier.participants().await.unwrap().len(), 2);
-    assert!(barrier.join_timeout(BRIEFLY).await.unwrap().is_none());
-    let waiting = [waits(first), waits(second)];
+    assert!(barrier.join_timeout(SHORT_TIMEOUT).await.unwrap().is_none());
+    let waiting = [spawn_wait(first), spawn_wait(second)];
     for member in waiting {
         let (member, passed) = with_timeout(member).await.unwrap();
         assert_eq!(passed.unwrap().generation, 0);
         member.leave().await.unwrap();
     }
-    for stranger in &strangers {
-        client.delete(stranger).await.unwrap();
+    for node in &foreign_nodes {
+        client.delete(node).await.unwrap();
     }
-    until_empty(&fixture, &client).await;
+    wait_empty(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn members_pass_one_generation_after_the_other() {
+async fn members_pass_generations_in_lockstep() {
     const MEMBERS: u32 = 5;
     let fixture = fixture("together").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, MEMBERS);
-    let mut working = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..MEMBERS {
         let barrier = barrier.clone();
-        working.spawn(async move {
+        tasks.spawn(async move {
             let mut member = barrier.join().await.unwrap();
-            let mut led = 0;
+            let mut times_leader = 0;
             for generation in 0..20 {
                 assert_eq!(member.generation(), generation);
                 let passed = member.wait().await.unwrap();
                 assert_eq!(passed.generation, generation);
-                led += usize::from(passed.is_leader);
+                times_leader += usize::from(passed.is_leader);
             }
-            let place = member.index();
+            let index = member.index();
             member.leave().await.unwrap();
-            (place, led)
+            (index, times_leader)
         });
     }
-    let mut done = with_timeout(working.join_all()).await;
+    let mut done = with_timeout(tasks.join_all()).await;
     done.sort_unstable();
-    let places: Vec<_> = done.iter().map(|(place, _)| *place).collect();
-    assert_eq!(places, [0, 1, 2, 3, 4]);
-    assert_eq!(done.iter().map(|(_, led)| led).sum::<usize>(), 20);
-    until_empty(&fixture, &client).await;
+    let indexes: Vec<_> = done.iter().map(|(index, _)| *index).collect();
+    assert_eq!(indexes, [0, 1, 2, 3, 4]);
+    assert_eq!(
+        done.iter()
+            .map(|(_, times_leader)| times_leader)
+            .sum::<usize>(),
+        20
+    );
+    wait_empty(&fixture, &client).await;
 }
 
 /// Whoever is not the last needs one write and two reads.
 #[tokio::test]
-async fn a_generation_costs_three_requests_a_member() {
+async fn generation_costs_three_requests_per_member() {
     let fixture = fixture("cost").await;
     let (client, (counted, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let barrier = barrier(&fixture, &client, 2);
@@ -124,7 +135,7 @@ async fn a_generation_costs_three_requests_a_member() {
     let mut first = join(&self::barrier(&fixture, &counted, 2)).await;
     for _ in 0..3 {
         let before = proxy.requests().len();
-        let waiting = waits(first);
+        let waiting = spawn_wait(first);
         eventually("it sleeps", WAIT_TIMEOUT, async || {
             (fixture.watches().await == 1).then_some(())
         })
@@ -144,15 +155,15 @@ async fn a_generation_costs_three_requests_a_member() {
 
 /// Others wait for a replacement, and whoever was replaced does not get between them.
 #[tokio::test]
-async fn a_lost_member_is_replaced() {
+async fn lost_member_is_replaced() {
     let fixture = fixture("replaced").await;
-    let (client, mortal) = (fixture.client().await, fixture.client().await);
+    let (client, victim_client) = (fixture.client().await, fixture.client().await);
     let barrier = barrier(&fixture, &client, 3);
-    let dies = join(&self::barrier(&fixture, &mortal, 3)).await;
-    let place = dies.index();
+    let victim = join(&self::barrier(&fixture, &victim_client, 3)).await;
+    let index = victim.index();
     let (first, second) = (join(&barrier).await, join(&barrier).await);
     assert!(
-        with_timeout(barrier.join_timeout(BRIEFLY))
+        with_timeout(barrier.join_timeout(SHORT_TIMEOUT))
             .await
             .unwrap()
             .is_none()
@@ -161,15 +172,15 @@ async fn a_lost_member_is_replaced() {
         let barrier = barrier.clone();
         async move { barrier.join().await.unwrap() }
     });
-    let (first, dies) = (waits(first), waits(dies));
-    until_arrived(&barrier, 2).await;
-    fixture.kill_session(&mortal).await;
-    let (dead, lost) = with_timeout(dies).await.unwrap();
+    let (first, victim) = (spawn_wait(first), spawn_wait(victim));
+    wait_arrivals(&barrier, 2).await;
+    fixture.kill_session(&victim_client).await;
+    let (dead, lost) = with_timeout(victim).await.unwrap();
     assert!(lost.unwrap_err().is_lost());
     let mut spare = with_timeout(spare).await.unwrap();
-    assert_eq!((spare.index(), spare.generation()), (place, 0));
-    let second = waits(second);
-    until_arrived(&barrier, 2).await;
+    assert_eq!((spare.index(), spare.generation()), (index, 0));
+    let second = spawn_wait(second);
+    wait_arrivals(&barrier, 2).await;
     assert!(!first.is_finished() && !second.is_finished());
     with_timeout(spare.wait()).await.unwrap();
     for waiting in [first, second] {
@@ -178,113 +189,118 @@ async fn a_lost_member_is_replaced() {
             0
         );
     }
-    let (_, lost) = with_timeout(waits(dead)).await.unwrap();
+    let (_, lost) = with_timeout(spawn_wait(dead)).await.unwrap();
     assert!(lost.unwrap_err().is_lost());
     drop(spare);
-    until_empty(&fixture, &client).await;
+    wait_empty(&fixture, &client).await;
 }
 
 /// All are told that a generation is broken: who waits, and who comes later. The next one begins with a replacement.
 #[tokio::test]
-async fn a_loss_breaks_a_generation_for_all() {
+async fn break_on_loss_fails_generation_for_all_members() {
     let fixture = fixture("broken").await;
-    let (client, mortal) = (fixture.client().await, fixture.client().await);
+    let (client, victim_client) = (fixture.client().await, fixture.client().await);
     let barrier = |client: &Client| {
         let barrier = CyclicBarrier::builder(client, &fixture.path, 3);
         barrier.break_on_loss().build().unwrap()
     };
-    let (barrier, mortals) = (barrier(&client), barrier(&mortal));
+    let (barrier, victim_barrier) = (barrier(&client), barrier(&victim_client));
     let is_broken =
         |error: &Error| matches!(error.kind(), ErrorKind::BarrierBroken { generation: 1 });
-    let first = waits(join(&barrier).await);
-    until_arrived(&barrier, 1).await;
+    let first = spawn_wait(join(&barrier).await);
+    wait_arrivals(&barrier, 1).await;
     // Not all have been there yet: this is no loss.
     join(&barrier).await.leave().await.unwrap();
-    let (second, dies) = (waits(join(&barrier).await), waits(join(&mortals).await));
+    let (second, victim) = (
+        spawn_wait(join(&barrier).await),
+        spawn_wait(join(&victim_barrier).await),
+    );
     let (first, passed) = with_timeout(first).await.unwrap();
     assert_eq!(passed.unwrap().generation, 0);
     let (mut second, passed) = with_timeout(second).await.unwrap();
     assert_eq!(passed.unwrap().generation, 0);
-    let _at_work = with_timeout(dies).await.unwrap();
+    let _victim = with_timeout(victim).await.unwrap();
 
-    let first = waits(first);
-    until_arrived(&barrier, 1).await;
-    fixture.kill_session(&mortal).await;
+    let first = spawn_wait(first);
+    wait_arrivals(&barrier, 1).await;
+    fixture.kill_session(&victim_client).await;
     let (mut first, broken) = with_timeout(first).await.unwrap();
     assert!(is_broken(&broken.unwrap_err()));
     assert!(is_broken(&with_timeout(second.wait()).await.unwrap_err()));
-    let waited = with_timeout(first.wait_timeout(BRIEFLY)).await.unwrap();
+    let waited = with_timeout(first.wait_timeout(SHORT_TIMEOUT))
+        .await
+        .unwrap();
     assert!(waited.is_none());
-    let third = waits(join(&barrier).await);
-    let (first, second) = (waits(first), waits(second));
+    let third = spawn_wait(join(&barrier).await);
+    let (first, second) = (spawn_wait(first), spawn_wait(second));
     for waiting in [first, second, third] {
         assert_eq!(
             with_timeout(waiting).await.unwrap().1.unwrap().generation,
             2
         );
     }
-    until_empty(&fixture, &client).await;
+    wait_empty(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn members_who_do_not_agree_are_refused() {
+async fn invalid_or_mismatched_config_is_rejected() {
     let fixture = fixture("terms").await;
     let client = fixture.client().await;
-    let none = CyclicBarrier::new(&client, &fixture.path, 0).unwrap_err();
+    let error = CyclicBarrier::new(&client, &fixture.path, 0).unwrap_err();
     assert!(
-        matches!(none.kind(), ErrorKind::InvalidArgument(_)),
-        "{none}"
+        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
+        "{error}"
     );
     let member = join(&barrier(&fixture, &client, 2)).await;
-    let other_number = barrier(&fixture, &client, 3);
-    let other_end = CyclicBarrier::builder(&client, &fixture.path, 2).break_on_loss();
-    for other in [&other_number, &other_end.build().unwrap()] {
-        let refused = with_timeout(other.join()).await.unwrap_err();
-        let kind = refused.kind();
+    let other_size = barrier(&fixture, &client, 3);
+    let other_policy = CyclicBarrier::builder(&client, &fixture.path, 2).break_on_loss();
+    for other in [&other_size, &other_policy.build().unwrap()] {
+        let error = with_timeout(other.join()).await.unwrap_err();
+        let kind = error.kind();
         assert!(
             matches!(kind, ErrorKind::BarrierConfigMismatch { members: 2, .. }),
-            "{refused}"
+            "{error}"
         );
     }
     // What those agreed on who are gone binds nobody.
     member.leave().await.unwrap();
-    join(&other_number).await.leave().await.unwrap();
-    until_empty(&fixture, &client).await;
+    join(&other_size).await.leave().await.unwrap();
+    wait_empty(&fixture, &client).await;
     client.set_data(&fixture.path, "mine").await.unwrap();
-    let refused = with_timeout(other_number.join()).await.unwrap_err();
+    let error = with_timeout(other_size.join()).await.unwrap_err();
     assert!(
-        matches!(refused.kind(), ErrorKind::NodeKindConflict { .. }),
-        "{refused}"
+        matches!(error.kind(), ErrorKind::NodeKindConflict { .. }),
+        "{error}"
     );
 }
 
 /// A member does not wait for a generation that cannot come any more.
 #[tokio::test]
-async fn a_member_notices_that_its_barrier_was_overwritten() {
+async fn wait_fails_when_barrier_node_is_overwritten() {
     let fixture = fixture("overwritten").await;
     let client = fixture.client().await;
     let mut member = join(&barrier(&fixture, &client, 1)).await;
     assert_eq!(with_timeout(member.wait()).await.unwrap().generation, 0);
     client.set_data(&fixture.path, "").await.unwrap();
-    let refused = with_timeout(member.wait()).await.unwrap_err();
+    let error = with_timeout(member.wait()).await.unwrap_err();
     assert!(
-        matches!(refused.kind(), ErrorKind::NodeKindConflict { .. }),
-        "{refused}"
+        matches!(error.kind(), ErrorKind::NodeKindConflict { .. }),
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn participants_say_for_whom_the_others_wait() {
+async fn participants_show_which_member_is_awaited() {
     let fixture = fixture("participants").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
     assert!(barrier.participants().await.unwrap().is_empty());
     let (mut first, second) = (join(&barrier).await, join(&barrier).await);
-    let second = waits(second);
-    until_arrived(&barrier, 1).await;
+    let second = spawn_wait(second);
+    wait_arrivals(&barrier, 1).await;
     let participants = barrier.participants().await.unwrap();
-    let holds: Vec<_> = participants.iter().map(Participant::is_holder).collect();
-    assert_eq!(holds, [true, false]);
+    let is_holder: Vec<_> = participants.iter().map(Participant::is_holder).collect();
+    assert_eq!(is_holder, [true, false]);
     assert_eq!(
         participants[1].waits_for.as_ref(),
         Some(&participants[0].path)
@@ -295,36 +311,36 @@ async fn participants_say_for_whom_the_others_wait() {
 
 /// Dropped at any await point, a join leaves no member, and a wait no arrival.
 #[tokio::test]
-async fn what_is_dropped_anywhere_leaves_nothing() {
+async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
     join(&barrier).await.leave().await.unwrap();
-    for way in drop_points(8) {
-        drop(with_timeout(drop_at(barrier.join(), way)).await);
-        until_empty(&fixture, &client).await;
+    for point in drop_points(8) {
+        drop(with_timeout(drop_at(barrier.join(), point)).await);
+        wait_empty(&fixture, &client).await;
     }
     let (mut first, mut second) = (join(&barrier).await, join(&barrier).await);
-    for way in drop_points(8) {
+    for point in drop_points(8) {
         // One that is not woken so often waits for the other member, and is dropped there.
-        let passed = tokio::time::timeout(BRIEFLY, drop_at(first.wait(), way)).await;
+        let passed = tokio::time::timeout(SHORT_TIMEOUT, drop_at(first.wait(), point)).await;
         assert!(!matches!(passed, Ok(Some(_))));
-        until_arrived(&barrier, 0).await;
+        wait_arrivals(&barrier, 0).await;
         assert!(
-            with_timeout(second.wait_timeout(BRIEFLY))
+            with_timeout(second.wait_timeout(SHORT_TIMEOUT))
                 .await
                 .unwrap()
                 .is_none()
         );
     }
-    let second = waits(second);
+    let second = spawn_wait(second);
     assert_eq!(with_timeout(first.wait()).await.unwrap().generation, 0);
     let mut second = with_timeout(second).await.unwrap().0;
     // The last one to arrive, dropped anywhere: either both have passed, or none.
-    for (way, generation) in drop_points(12).zip(1..) {
-        let waiting = waits(second);
-        until_arrived(&barrier, 1).await;
-        drop(tokio::time::timeout(BRIEFLY, drop_at(first.wait(), way)).await);
+    for (point, generation) in drop_points(12).zip(1..) {
+        let waiting = spawn_wait(second);
+        wait_arrivals(&barrier, 1).await;
+        drop(tokio::time::timeout(SHORT_TIMEOUT, drop_at(first.wait(), point)).await);
         if first.generation() == generation {
             assert_eq!(
                 with_timeout(first.wait()).await.unwrap().generation,
@@ -336,35 +352,38 @@ async fn what_is_dropped_anywhere_leaves_nothing() {
         second = member;
     }
     drop((first, second));
-    until_empty(&fixture, &client).await;
+    wait_empty(&fixture, &client).await;
 }
 
 /// The others passed a generation with a member that had given up by then: it is told so at once, and is not a generation behind.
 #[tokio::test]
-async fn a_member_that_gave_up_too_late_is_told() {
+async fn next_wait_returns_generation_passed_during_cancellation() {
     let fixture = fixture("behind").await;
     let (client, (slow, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let barrier = barrier(&fixture, &client, 2);
     let mut member = join(&barrier).await;
-    let mut gives_up = join(&self::barrier(&fixture, &slow, 2)).await;
-    let (give_up, asked) = oneshot::channel();
+    let mut slow_member = join(&self::barrier(&fixture, &slow, 2)).await;
+    let (cancel_tx, cancel_rx) = oneshot::channel();
     let waiting = tokio::spawn(async move {
         tokio::select! {
-            passed = gives_up.wait() => panic!("{passed:?}, though the other one is not there"),
-            asked = asked => asked.unwrap(),
+            passed = slow_member.wait() => panic!("{passed:?}, though the other one is not there"),
+            signal = cancel_rx => signal.unwrap(),
         }
-        gives_up
+        slow_member
     });
-    until_arrived(&barrier, 1).await;
+    wait_arrivals(&barrier, 1).await;
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
-    give_up.send(()).unwrap();
-    let mut gives_up = with_timeout(waiting).await.unwrap();
+    cancel_tx.send(()).unwrap();
+    let mut slow_member = with_timeout(waiting).await.unwrap();
     with_timeout(member.wait()).await.unwrap();
     proxy.heal();
-    assert_eq!(with_timeout(gives_up.wait()).await.unwrap().generation, 0);
-    let waiting = waits(gives_up);
-    until_arrived(&barrier, 1).await;
+    assert_eq!(
+        with_timeout(slow_member.wait()).await.unwrap().generation,
+        0
+    );
+    let waiting = spawn_wait(slow_member);
+    wait_arrivals(&barrier, 1).await;
     assert!(!waiting.is_finished());
     assert_eq!(with_timeout(member.wait()).await.unwrap().generation, 1);
     with_timeout(waiting).await.unwrap().1.unwrap();
@@ -372,16 +391,17 @@ async fn a_member_that_gave_up_too_late_is_told() {
 
 /// Each request of the last one to arrive loses its connection, before the server has it or after.
 #[tokio::test]
-async fn each_request_may_lose_its_connection() {
+async fn barrier_survives_connection_loss_at_each_request() {
     let fixture = fixture("lost").await;
-    let (client, (unlucky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let (barrier, unluckys) = (
+    let (client, (flaky_client, proxy)) =
+        (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (barrier, flaky_barrier) = (
         barrier(&fixture, &client, 2),
-        barrier(&fixture, &unlucky, 2),
+        barrier(&fixture, &flaky_client, 2),
     );
     let mut steady = join(&barrier).await;
     let mut generation = 0;
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
         for (op, nth) in [
             (OpCode::MULTI, 1),
             (OpCode::MULTI, 2),
@@ -392,24 +412,24 @@ async fn each_request_may_lose_its_connection() {
             (OpCode::MULTI_READ, 2),
             (OpCode::MULTI_READ, 3),
         ] {
-            proxy.disconnect_at_request(op, nth, reach);
-            let mut member = join(&unluckys).await;
-            let waiting = waits(steady);
-            until_arrived(&barrier, 1).await;
+            proxy.disconnect_at_request(op, nth, fate);
+            let mut member = join(&flaky_barrier).await;
+            let waiting = spawn_wait(steady);
+            wait_arrivals(&barrier, 1).await;
             let last = with_timeout(member.wait()).await.unwrap();
-            let (back, passed) = with_timeout(waiting).await.unwrap();
-            steady = back;
+            let (returned, passed) = with_timeout(waiting).await.unwrap();
+            steady = returned;
             let passed = passed.unwrap();
             assert_eq!(
                 (last.generation, passed.generation),
                 (generation, generation)
             );
-            assert!(last.is_leader != passed.is_leader, "{op:?} {nth} {reach:?}");
+            assert!(last.is_leader != passed.is_leader, "{op:?} {nth} {fate:?}");
             generation += 1;
             with_timeout(member.leave()).await.unwrap();
             proxy.heal();
         }
     }
     drop(steady);
-    until_empty(&fixture, &client).await;
+    wait_empty(&fixture, &client).await;
 }

@@ -45,12 +45,12 @@ fn ids(instances: &[Arc<Instance>]) -> Vec<&str> {
     instances.iter().map(|instance| &*instance.id).collect()
 }
 
-async fn next(changes: &mut ServiceChanges<String>) -> ServiceChange<String> {
+async fn next_change(changes: &mut ServiceChanges<String>) -> ServiceChange<String> {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
 #[tokio::test]
-async fn instances_are_registered_found_changed_and_gone() {
+async fn register_lookup_update_and_unregister() {
     let fixture = fixture("life").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (ours, theirs) = (discovery(&fixture, &client), discovery(&fixture, &other));
@@ -59,10 +59,10 @@ async fn instances_are_registered_found_changed_and_gone() {
     assert_eq!(theirs.instance("web", "ada").await.unwrap(), None);
     let web = theirs.cache("web").unwrap();
     let mut changes = web.changes();
-    assert!(next(&mut changes).await.instances.is_empty());
+    assert!(next_change(&mut changes).await.instances.is_empty());
 
     let ada = register(&ours, instance("ada")).await;
-    assert_eq!(ids(&next(&mut changes).await.added), ["ada"]);
+    assert_eq!(ids(&next_change(&mut changes).await.added), ["ada"]);
     let path = format!("{}/web/ada", fixture.path);
     assert_eq!(ada.path().as_str(), path);
     let node = synced_stat(&other, &path).await.unwrap();
@@ -75,18 +75,21 @@ async fn instances_are_registered_found_changed_and_gone() {
     let mut second = instance("ada");
     second.payload = Some("second".to_owned());
     with_timeout(ada.update(second.clone())).await.unwrap();
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(*change.changed[0], second);
     assert!(change.added.is_empty() && change.removed.is_empty());
     let ben = register(&ours, instance("ben")).await;
-    assert_eq!(ids(&next(&mut changes).await.instances), ["ada", "ben"]);
+    assert_eq!(
+        ids(&next_change(&mut changes).await.instances),
+        ["ada", "ben"]
+    );
     with_timeout(ada.unregister()).await.unwrap();
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(ids(&change.removed), ["ada"]);
     assert_eq!(ids(&change.instances), ["ben"]);
     assert_eq!(ids(&web.instances()), ["ben"]);
     drop(ben);
-    assert_eq!(ids(&next(&mut changes).await.removed), ["ben"]);
+    assert_eq!(ids(&next_change(&mut changes).await.removed), ["ben"]);
 
     other.close().await.unwrap();
     assert!(
@@ -101,22 +104,22 @@ async fn instances_are_registered_found_changed_and_gone() {
 
 /// CURATOR-94: what is to stay is not unregistered with the process that has registered it.
 #[tokio::test]
-async fn curator_94_instances_stay_as_long_as_their_type_says() {
+async fn curator_94_instance_lifetime_follows_service_type() {
     let fixture = fixture("types").await;
     let observer = fixture.client().await;
-    let seen = discovery(&fixture, &observer);
-    let mut changes = seen.cache("web").unwrap().changes();
-    for (service_type, is_left) in [
+    let observer_discovery = discovery(&fixture, &observer);
+    let mut changes = observer_discovery.cache("web").unwrap().changes();
+    for (service_type, survives_by_case) in [
         (ServiceType::Dynamic, [false, false]),
         (ServiceType::Static, [false, true]),
         (ServiceType::Permanent, [true, true]),
     ] {
-        let mut here = instance("ada");
-        here.service_type = service_type;
-        for (is_killed, is_left) in [false, true].into_iter().zip(is_left) {
+        let mut template = instance("ada");
+        template.service_type = service_type;
+        for (is_killed, survives) in [false, true].into_iter().zip(survives_by_case) {
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-            let registration = register(&discovery(&fixture, &client), here.clone()).await;
-            while next(&mut changes).await.instances.is_empty() {}
+            let registration = register(&discovery(&fixture, &client), template.clone()).await;
+            while next_change(&mut changes).await.instances.is_empty() {}
             if is_killed {
                 // The process is gone, and then its session.
                 proxy.refuse(true);
@@ -135,74 +138,74 @@ async fn curator_94_instances_stay_as_long_as_their_type_says() {
             }
             let path = format!("{}/web/ada", fixture.path);
             let left = synced_stat(&observer, &path).await;
-            assert_eq!(left.is_some(), is_left, "{service_type:?} {is_killed}");
-            if is_left {
+            assert_eq!(left.is_some(), survives, "{service_type:?} {is_killed}");
+            if survives {
                 // Whoever registers it again can end that.
                 let client = fixture.client().await;
-                let again = discovery(&fixture, &client).register(here.clone());
+                let again = discovery(&fixture, &client).register(template.clone());
                 with_timeout(again.unwrap().unregister()).await.unwrap();
             }
-            while !next(&mut changes).await.instances.is_empty() {}
+            while !next_change(&mut changes).await.instances.is_empty() {}
         }
     }
 }
 
 #[tokio::test]
-async fn of_two_processes_with_one_id_the_later_one_is_registered() {
+async fn later_registration_takes_over_duplicate_id() {
     let fixture = fixture("one-id").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
-    for is_old_server in [false, true] {
+    for is_pre_3_6 in [false, true] {
         let proxy = fixture.server.proxy().await;
-        proxy.emulate_pre_3_6(is_old_server);
+        proxy.emulate_pre_3_6(is_pre_3_6);
         let observer = proxy.client(LONG_SESSION).await;
         let web = discovery(&fixture, &observer).cache("web").unwrap();
-        one_after_the_other(&fixture, &early, &late, web.changes()).await;
+        check_takeover(&fixture, &early, &late, web.changes()).await;
     }
 }
 
-async fn one_after_the_other(
+async fn check_takeover(
     fixture: &RecipeFixture,
     early: &Client,
     late: &Client,
     mut changes: ServiceChanges<String>,
 ) {
     let first = register(&discovery(fixture, early), instance("ada")).await;
-    while next(&mut changes).await.instances.is_empty() {}
+    while next_change(&mut changes).await.instances.is_empty() {}
     let mut other = instance("ada");
     other.port = Some(9090);
     let second = register(&discovery(fixture, late), other.clone()).await;
     // Clients see no gap in between.
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(*change.changed[0], other);
     assert!(change.added.is_empty() && change.removed.is_empty());
     with_timeout(second.unregister()).await.unwrap();
     with_timeout(first.wait_created()).await.unwrap();
-    while next(&mut changes).await.instances != [instance("ada").into()] {}
+    while next_change(&mut changes).await.instances != [instance("ada").into()] {}
     with_timeout(first.unregister()).await.unwrap();
 }
 
 /// A process that starts again takes the place of the one before, and says the same: there is nothing to tell.
 #[tokio::test]
-async fn whoever_says_the_same_as_before_is_not_told_again() {
+async fn identical_reregistration_emits_no_change() {
     let fixture = fixture("same").await;
-    let (before, client) = (fixture.client().await, fixture.client().await);
-    let _before = register(&discovery(&fixture, &before), instance("ada")).await;
+    let (old_client, client) = (fixture.client().await, fixture.client().await);
+    let _old_registration = register(&discovery(&fixture, &old_client), instance("ada")).await;
     let web = discovery(&fixture, &client).cache("web").unwrap();
     let mut changes = web.changes();
-    while next(&mut changes).await.instances.is_empty() {}
+    while next_change(&mut changes).await.instances.is_empty() {}
     let ada = register(&discovery(&fixture, &client), instance("ada")).await;
     let path = ada.path().as_str().to_owned();
     let owner = synced_stat(&client, &path).await.unwrap().ephemeral_owner;
     assert_eq!(owner, client.session_id());
     let _ben = register(&discovery(&fixture, &client), instance("ben")).await;
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(ids(&change.added), ["ben"]);
     assert!(change.changed.is_empty() && change.removed.is_empty());
 }
 
 /// CURATOR-574: an empty node, and others that are no instances or have another payload.
 #[tokio::test]
-async fn curator_574_a_node_that_holds_no_instance_hides_no_other() {
+async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
     let fixture = fixture("strangers").await;
     let client = fixture.client().await;
     let discovery = discovery(&fixture, &client);
@@ -222,53 +225,56 @@ async fn curator_574_a_node_that_holds_no_instance_hides_no_other() {
     assert_eq!(discovery.instances("web").await.unwrap(), [instance("ada")]);
     with_timeout(web.sync()).await.unwrap();
     assert_eq!(ids(&web.instances()), ["ada"]);
-    let unreadable: Vec<_> = web
+    let errors: Vec<_> = web
         .invalid_instances()
         .iter()
         .map(ToString::to_string)
         .collect();
-    assert_eq!(unreadable.len(), 2, "{unreadable:?}");
-    for (told, name) in unreadable.iter().zip(["number", "text"]) {
-        assert!(told.starts_with(&format!("{}: ", node(name))), "{told}");
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    for (message, name) in errors.iter().zip(["number", "text"]) {
+        assert!(
+            message.starts_with(&format!("{}: ", node(name))),
+            "{message}"
+        );
         let error = discovery.instance("web", name).await.unwrap_err();
-        assert_eq!(error.to_string(), *told);
+        assert_eq!(error.to_string(), *message);
     }
     assert_eq!(discovery.instance("web", "empty").await.unwrap(), None);
     // One that is written anew is there.
-    let mended = r#"{"name":"web","id":"number","payload":"5"}"#;
-    client.set_data(node("number"), mended).await.unwrap();
+    let fixed = r#"{"name":"web","id":"number","payload":"5"}"#;
+    client.set_data(node("number"), fixed).await.unwrap();
     with_timeout(web.sync()).await.unwrap();
     assert_eq!(ids(&web.instances()), ["ada", "number"]);
     // Whoever does not care for the payload finds them all.
-    let any = ServiceDiscovery::new(&client, &fixture.path).unwrap();
-    assert_eq!(any.instances("web").await.unwrap().len(), 2);
+    let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
+    assert_eq!(untyped.instances("web").await.unwrap().len(), 2);
 }
 
 #[tokio::test]
-async fn what_cannot_be_registered_is_refused() {
+async fn invalid_registrations_are_rejected() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let discovery = discovery(&fixture, &client);
-    let refused = |name: &str, id: &str| {
+    let register_error = |name: &str, id: &str| {
         let instance = ServiceInstance::builder(name).id(id).build();
         discovery.register(instance).unwrap_err()
     };
     for (name, id) in [("a/b", "c"), ("a", "b/c")] {
-        let error = refused(name, id);
+        let error = register_error(name, id);
         assert!(matches!(error.kind(), ErrorKind::BadName(_)), "{error}");
         assert!(error.to_string().contains("no slash"), "{error}");
     }
     for (name, id) in [("", "c"), ("a", ""), ("a", ".."), ("zoo\0", "c")] {
-        let error = refused(name, id);
+        let error = register_error(name, id);
         assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
     }
     assert!(discovery.instances("a/b").await.is_err());
     assert!(discovery.instance("a", "b/c").await.is_err());
     assert!(discovery.provider("a/b").start().is_err());
 
-    let mut numbered = instance("ada");
-    numbered.service_type = ServiceType::DynamicSequential;
-    let error = discovery.register(numbered).unwrap_err();
+    let mut sequential = instance("ada");
+    sequential.service_type = ServiceType::DynamicSequential;
+    let error = discovery.register(sequential).unwrap_err();
     assert!(
         error.to_string().contains("would be there twice"),
         "{error}"
@@ -278,10 +284,10 @@ async fn what_cannot_be_registered_is_refused() {
     assert!(error.to_string().contains("an update leaves"), "{error}");
 
     // Keys that are no text.
-    let keys = ServiceDiscovery::new(&client, &fixture.path).unwrap();
+    let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
     let map = BTreeMap::from([((1, 2), 3)]);
     let map = ServiceInstance::builder("web").payload(map).build();
-    let error = keys.with_payload().register(map).unwrap_err();
+    let error = untyped.with_payload().register(map).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Serialize(_)), "{error}");
     // Java programs can have instances whose node has another name than their id.
     let node = format!("{}/web/eve0000000001", fixture.path);
@@ -294,23 +300,23 @@ async fn what_cannot_be_registered_is_refused() {
 
 /// An instance without an address has that of its host, as in Curator.
 #[tokio::test]
-async fn an_instance_is_on_this_host_unless_it_says_otherwise() {
+async fn address_defaults_to_local_host() {
     let fixture = fixture("address").await;
     let client = fixture.client().await.with_default_data("10.1.2.3");
     let discovery = discovery(&fixture, &client);
-    let mut here = instance("ada");
-    here.address = None;
-    let ada = register(&discovery, here.clone()).await;
+    let mut no_address = instance("ada");
+    no_address.address = None;
+    let ada = register(&discovery, no_address.clone()).await;
     for _ in 0..2 {
         let found = discovery.instance("web", "ada").await.unwrap().unwrap();
         assert_eq!(found.address.as_deref(), Some("10.1.2.3"));
-        with_timeout(ada.update(here.clone())).await.unwrap();
+        with_timeout(ada.update(no_address.clone())).await.unwrap();
     }
 }
 
 /// CURATOR-705: nobody is told that there is no instance before it is known who is there.
 #[tokio::test]
-async fn curator_705_the_first_question_is_answered_with_who_is_there() {
+async fn curator_705_first_lookup_waits_for_initial_load() {
     let fixture = fixture("first").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let _ada = register(&discovery(&fixture, &client), instance("ada")).await;
@@ -323,9 +329,9 @@ async fn curator_705_the_first_question_is_answered_with_who_is_there() {
 }
 
 #[tokio::test]
-async fn many_instances_have_their_turn() {
+async fn provider_round_robins_over_many_instances() {
     const CLIENTS: usize = 5;
-    const EACH: usize = 60;
+    const INSTANCES_PER_CLIENT: usize = 60;
     let fixture = fixture("many").await;
     let observer = fixture.client().await;
     let web = discovery(&fixture, &observer)
@@ -337,27 +343,30 @@ async fn many_instances_have_their_turn() {
     for number in 0..CLIENTS {
         let client = fixture.client().await;
         let discovery = discovery(&fixture, &client);
-        for at in 0..EACH {
-            let instance = instance(&format!("{number}-{at:02}"));
+        for index in 0..INSTANCES_PER_CLIENT {
+            let instance = instance(&format!("{number}-{index:02}"));
             registrations.push(discovery.register(instance).unwrap());
         }
     }
-    while next(&mut changes).await.instances.len() < CLIENTS * EACH {}
-    let mut taken = BTreeMap::new();
-    for _ in 0..3 * CLIENTS * EACH {
+    while next_change(&mut changes).await.instances.len() < CLIENTS * INSTANCES_PER_CLIENT {}
+    let mut picks = BTreeMap::new();
+    for _ in 0..3 * CLIENTS * INSTANCES_PER_CLIENT {
         let instance = web.instance().await.unwrap().unwrap();
-        *taken.entry(instance.id.clone()).or_insert(0) += 1;
+        *picks.entry(instance.id.clone()).or_insert(0) += 1;
     }
-    assert_eq!(taken.len(), CLIENTS * EACH);
-    assert!(taken.values().all(|times| *times == 3), "{taken:?}");
+    assert_eq!(picks.len(), CLIENTS * INSTANCES_PER_CLIENT);
+    assert!(picks.values().all(|times| *times == 3), "{picks:?}");
     // Half of them go.
-    registrations.truncate(CLIENTS * EACH / 2);
-    while next(&mut changes).await.instances.len() > CLIENTS * EACH / 2 {}
-    assert_eq!(web.instances().await.unwrap().len(), CLIENTS * EACH / 2);
+    registrations.truncate(CLIENTS * INSTANCES_PER_CLIENT / 2);
+    while next_change(&mut changes).await.instances.len() > CLIENTS * INSTANCES_PER_CLIENT / 2 {}
+    assert_eq!(
+        web.instances().await.unwrap().len(),
+        CLIENTS * INSTANCES_PER_CLIENT / 2
+    );
 }
 
 #[tokio::test]
-async fn clients_choose_among_those_that_can_be_used() {
+async fn provider_skips_disabled_filtered_and_down_instances() {
     let fixture = fixture("choice").await;
     let client = fixture.client().await;
     let discovery = discovery(&fixture, &client);
@@ -369,8 +378,8 @@ async fn clients_choose_among_those_that_can_be_used() {
     disabled.enabled = false;
     let _dan = register(&discovery, disabled).await;
 
-    let errors = DownInstancePolicy::new(2, Duration::from_secs(3_600));
-    let web = discovery.provider("web").down_instance_policy(errors);
+    let policy = DownInstancePolicy::new(2, Duration::from_secs(3_600));
+    let web = discovery.provider("web").down_instance_policy(policy);
     let web = web
         .filter(|instance| instance.id != "cleo")
         .start()
@@ -417,8 +426,8 @@ async fn clients_choose_among_those_that_can_be_used() {
     // All others go, and nobody is left who can be used.
     drop(registrations);
     eventually("nobody", WAIT_TIMEOUT, async || {
-        let nobody = sticky.instance().await.unwrap().is_none();
-        nobody.then_some(())
+        let is_empty = sticky.instance().await.unwrap().is_none();
+        is_empty.then_some(())
     })
     .await;
     assert_eq!(ids(&sticky.cache().instances()), ["dan"]);

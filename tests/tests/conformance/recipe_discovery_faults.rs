@@ -22,7 +22,7 @@ fn instance(id: &str, port: u16) -> ServiceInstance {
     instance.registration_time(SystemTime::UNIX_EPOCH).build()
 }
 
-async fn next(changes: &mut ServiceChanges) -> ServiceChange {
+async fn next_change(changes: &mut ServiceChanges) -> ServiceChange {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
@@ -38,7 +38,7 @@ macro_rules! reconnect {
 }
 
 #[tokio::test]
-async fn curator_320_a_lost_connection_registers_nobody_anew() {
+async fn curator_320_reconnect_does_not_reregister_instance() {
     let fixture = fixture("flaps").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -52,7 +52,7 @@ async fn curator_320_a_lost_connection_registers_nobody_anew() {
         .cache("web")
         .unwrap()
         .changes();
-    assert_eq!(next(&mut changes).await.added.len(), 1);
+    assert_eq!(next_change(&mut changes).await.added.len(), 1);
     let mut events = observer.watch(&fixture.path).recursive().await.unwrap();
     for _ in 0..5 {
         reconnect!(&client, proxy);
@@ -64,7 +64,7 @@ async fn curator_320_a_lost_connection_registers_nobody_anew() {
         (event.kind, event.path.as_str()),
         (EventKind::DataChanged, &*path)
     );
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(change.changed[0].port, Some(2));
     assert!(change.added.is_empty() && change.removed.is_empty());
     assert_eq!(synced_stat(&observer, &path).await.unwrap().czxid, created);
@@ -72,7 +72,7 @@ async fn curator_320_a_lost_connection_registers_nobody_anew() {
 
 /// R19; CURATOR-181: it says what it said last, not what it said first.
 #[tokio::test]
-async fn curator_181_fs_r19_an_instance_is_back_after_a_lost_session_as_it_was_last() {
+async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
     let fixture = fixture("session").await;
     let observer = fixture.client().await;
     let client = fixture.client().await;
@@ -84,7 +84,7 @@ async fn curator_181_fs_r19_an_instance_is_back_after_a_lost_session_as_it_was_l
         .cache("web")
         .unwrap()
         .changes();
-    while next(&mut changes).await.instances.is_empty() {}
+    while next_change(&mut changes).await.instances.is_empty() {}
     for _ in 0..3 {
         let session = client.session_id();
         fixture.kill_session(&client).await;
@@ -101,7 +101,7 @@ async fn curator_181_fs_r19_an_instance_is_back_after_a_lost_session_as_it_was_l
     with_timeout(ada.update(instance("ada", 3))).await.unwrap();
     // Whoever follows it has seen two ports, and is right in the end.
     loop {
-        let change = next(&mut changes).await;
+        let change = next_change(&mut changes).await;
         match change.instances.first().and_then(|instance| instance.port) {
             Some(3) => break,
             port => assert!([None, Some(2)].contains(&port), "{change:?}"),
@@ -111,7 +111,7 @@ async fn curator_181_fs_r19_an_instance_is_back_after_a_lost_session_as_it_was_l
 
 /// CURATOR-175: the first connection comes after the registration.
 #[tokio::test]
-async fn curator_175_an_instance_may_be_registered_without_a_server() {
+async fn curator_175_register_while_disconnected_completes_on_reconnect() {
     let fixture = fixture("offline").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -137,13 +137,13 @@ async fn curator_175_an_instance_may_be_registered_without_a_server() {
 
 /// CURATOR-164, CURATOR-617: whatever the connection does at the same time.
 #[tokio::test]
-async fn curator_164_what_is_unregistered_while_a_connection_is_lost_stays_gone() {
+async fn curator_164_unregister_during_connection_loss_is_final() {
     let fixture = fixture("unregister").await;
     let observer = fixture.client().await;
     for op in [OpCode::CREATE2, OpCode::EXISTS, OpCode::DELETE] {
-        for reach in [RequestFate::Delivered, RequestFate::Withheld] {
+        for fate in [RequestFate::Delivered, RequestFate::Withheld] {
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-            proxy.disconnect_at_request(op, 1, reach);
+            proxy.disconnect_at_request(op, 1, fate);
             let ada = discovery(&fixture, &client)
                 .register(instance("ada", 1))
                 .unwrap();
@@ -152,71 +152,71 @@ async fn curator_164_what_is_unregistered_while_a_connection_is_lost_stays_gone(
             }
             let path = ada.path().as_str().to_owned();
             with_timeout(ada.unregister()).await.unwrap();
-            assert_eq!(synced_stat(&observer, &path).await, None, "{op} {reach:?}");
+            assert_eq!(synced_stat(&observer, &path).await, None, "{op} {fate:?}");
             reconnect!(&client, proxy);
             client.sync(&path).await.unwrap();
-            assert_eq!(synced_stat(&observer, &path).await, None, "{op} {reach:?}");
+            assert_eq!(synced_stat(&observer, &path).await, None, "{op} {fate:?}");
         }
     }
 }
 
 /// A client without a connection goes on with whoever was there, and then hears of everything that it has missed.
 #[tokio::test]
-async fn fs_r16_clients_that_are_cut_off_use_whom_they_know() {
+async fn fs_r16_disconnected_provider_serves_cached_instances() {
     let fixture = fixture("cut-off").await;
     let client = fixture.client().await;
-    let (cut_off, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (partitioned, proxy) = fixture.proxied(LONG_SESSION).await;
     let ours = discovery(&fixture, &client);
     let ada = ours.register(instance("ada", 1)).unwrap();
     with_timeout(ada.wait_created()).await.unwrap();
-    let web = discovery(&fixture, &cut_off)
+    let web = discovery(&fixture, &partitioned)
         .provider("web")
         .start()
         .unwrap();
     let mut changes = web.cache().changes();
-    while next(&mut changes).await.instances.is_empty() {}
+    while next_change(&mut changes).await.instances.is_empty() {}
     for is_new_session in [false, true] {
         proxy.refuse(true);
         proxy.disconnect_all();
-        wait_state(&cut_off, |state| !state.is_connected()).await;
+        wait_state(&partitioned, |state| !state.is_connected()).await;
         assert!(matches!(web.cache().state(), CacheState::Stale));
         let ben = ours.register(instance("ben", 1)).unwrap();
         with_timeout(ben.wait_created()).await.unwrap();
         assert_eq!(web.instance().await.unwrap().unwrap().id, "ada");
         if is_new_session {
-            fixture.kill_session(&cut_off).await;
+            fixture.kill_session(&partitioned).await;
         }
         proxy.refuse(false);
-        let change = next(&mut changes).await;
+        let change = next_change(&mut changes).await;
         // Ada was there all the time.
         assert_eq!((change.added.len(), &*change.added[0].id), (1, "ben"));
         assert!(change.changed.is_empty() && change.removed.is_empty());
         with_timeout(ben.unregister()).await.unwrap();
-        assert_eq!(next(&mut changes).await.removed[0].id, "ben");
+        assert_eq!(next_change(&mut changes).await.removed[0].id, "ben");
     }
-    cut_off.close().await.unwrap();
+    partitioned.close().await.unwrap();
     assert!(web.instance().await.unwrap_err().is_closed());
 }
 
 /// CURATOR-452, CURATOR-453: a cache that starts while instances come, change and go.
 #[tokio::test]
-async fn curator_452_a_cache_may_start_while_instances_change() {
+async fn curator_452_cache_starts_during_concurrent_changes() {
     let fixture = fixture("race").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (ours, theirs) = (discovery(&fixture, &client), discovery(&fixture, &other));
-    let stays = ours.register(instance("ada", 0)).unwrap();
-    with_timeout(stays.wait_created()).await.unwrap();
+    let stable = ours.register(instance("ada", 0)).unwrap();
+    with_timeout(stable.wait_created()).await.unwrap();
     other.sync(&fixture.path).await.unwrap();
     let mut port = 0;
     for _ in 0..30 {
         let change = async {
             for _ in 0..5 {
                 port += 1;
-                let comes = ours.register(instance("ben", port)).unwrap();
-                with_timeout(stays.update(instance("ada", port)))
+                let transient = ours.register(instance("ben", port)).unwrap();
+                with_timeout(stable.update(instance("ada", port)))
                     .await
                     .unwrap();
-                with_timeout(comes.unregister()).await.unwrap();
+                with_timeout(transient.unregister()).await.unwrap();
             }
         };
         let start = async {
@@ -234,19 +234,19 @@ async fn curator_452_a_cache_may_start_while_instances_change() {
 }
 
 #[tokio::test]
-async fn what_is_dropped_anywhere_leaves_neither_instance_nor_watch() {
+async fn cancelled_operations_leak_no_instance_or_watch() {
     let fixture = fixture("dropped").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     proxy.delay(Direction::ToClient, std::time::Duration::from_millis(1));
     let discovery = discovery(&fixture, &client);
-    for way in drop_points(8) {
+    for point in drop_points(8) {
         let ada = discovery.register(instance("ada", 1)).unwrap();
-        drop(drop_at(ada.wait_created(), way).await);
+        drop(drop_at(ada.wait_created(), point).await);
         let web = discovery.provider("web").start().unwrap();
-        drop(drop_at(web.instance(), way).await);
-        drop(drop_at(discovery.instances("web"), way).await);
-        drop(drop_at(ada.unregister(), way).await);
+        drop(drop_at(web.instance(), point).await);
+        drop(drop_at(discovery.instances("web"), point).await);
+        drop(drop_at(ada.unregister(), point).await);
     }
     eventually("nothing is left", WAIT_TIMEOUT, async || {
         let node = synced_stat(&observer, format!("{}/web/ada", fixture.path)).await;

@@ -21,14 +21,18 @@ fn ids(members: &[Member]) -> Vec<&str> {
     members.iter().map(|member| member.id.as_str()).collect()
 }
 
-async fn next(changes: &mut GroupChanges) -> GroupChange {
+async fn next_change(changes: &mut GroupChanges) -> GroupChange {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
 /// Applies changes to what is known until that is as wanted: what is told must add up.
-async fn until(changes: &mut GroupChanges, known: &mut BTreeMap<String, Member>, wanted: &[&str]) {
-    while !known.keys().eq(wanted) {
-        let change = next(changes).await;
+async fn replay_until(
+    changes: &mut GroupChanges,
+    known: &mut BTreeMap<String, Member>,
+    expected: &[&str],
+) {
+    while !known.keys().eq(expected) {
+        let change = next_change(changes).await;
         for member in &change.left {
             assert!(known.remove(&member.id).is_some(), "{change:?}");
         }
@@ -45,21 +49,24 @@ async fn until(changes: &mut GroupChanges, known: &mut BTreeMap<String, Member>,
 }
 
 #[tokio::test]
-async fn members_join_change_and_leave() {
+async fn join_update_and_leave_are_reported() {
     let fixture = fixture("life").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let group = Group::new(&observer, &fixture.path).unwrap();
     let mut changes = group.changes();
-    assert_eq!(next(&mut changes).await, GroupChange::default());
+    assert_eq!(next_change(&mut changes).await, GroupChange::default());
     let ada = join(&fixture, &client, "ada").await;
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(ids(&change.joined), ["ada"]);
     assert_eq!(change.joined, change.members);
     assert_eq!(change.members[0].session, client.session_id());
     let bob = join(&fixture, &client, "bob").await;
-    assert_eq!(ids(&next(&mut changes).await.members), ["ada", "bob"]);
+    assert_eq!(
+        ids(&next_change(&mut changes).await.members),
+        ["ada", "bob"]
+    );
     with_timeout(bob.set_data("busy")).await.unwrap();
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(
         (ids(&change.changed), change.joined.len()),
         (vec!["bob"], 0)
@@ -68,14 +75,14 @@ async fn members_join_change_and_leave() {
     // What is below a member says nothing about the group.
     assert_eq!(ada.id(), "ada");
     with_timeout(ada.leave()).await.unwrap();
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(
         (ids(&change.left), ids(&change.members)),
         (vec!["ada"], vec!["bob"])
     );
     assert_eq!(bob.group().members().await.unwrap(), change.members);
     drop(bob);
-    assert_eq!(ids(&next(&mut changes).await.left), ["bob"]);
+    assert_eq!(ids(&next_change(&mut changes).await.left), ["bob"]);
     observer.close().await.unwrap();
     assert!(
         with_timeout(changes.next())
@@ -88,33 +95,33 @@ async fn members_join_change_and_leave() {
 }
 
 #[tokio::test]
-async fn a_restarted_member_does_not_leave() {
+async fn restarted_member_is_reported_as_changed_not_left() {
     let fixture = fixture("restart").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
     // The process before this one, which the server believes to be alive.
-    let before = fixture.client().await;
+    let old_client = fixture.client().await;
     let node = format!("{}/ada", fixture.path);
-    let create = before.create(node, "old").mode(CreateMode::Ephemeral);
+    let create = old_client.create(node, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await.unwrap();
-    while next(&mut changes).await.members.is_empty() {}
+    while next_change(&mut changes).await.members.is_empty() {}
     let _ada = join(&fixture, &client, "ada").await;
-    let change = next(&mut changes).await;
+    let change = next_change(&mut changes).await;
     assert_eq!(ids(&change.changed), ["ada"]);
     assert!(change.left.is_empty() && change.joined.is_empty());
     assert_eq!(change.members[0].session, client.session_id());
 }
 
 #[tokio::test]
-async fn curator_320_a_member_stays_through_a_lost_connection_and_is_back_after_a_lost_session() {
+async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
     let fixture = fixture("flaps").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let ada = join(&fixture, &client, "ada").await;
     let mut changes = ada.group().changes();
     observer.sync(&fixture.path).await.unwrap();
-    let mut seen = Group::new(&observer, &fixture.path).unwrap().changes();
-    let before = next(&mut seen).await;
+    let mut observed = Group::new(&observer, &fixture.path).unwrap().changes();
+    let before = next_change(&mut observed).await;
     assert_eq!(ids(&before.joined), ["ada"]);
     for _ in 0..3 {
         proxy.refuse(true);
@@ -125,7 +132,7 @@ async fn curator_320_a_member_stays_through_a_lost_connection_and_is_back_after_
     }
     // The first thing that others are told of since is what is written now, into the same node.
     with_timeout(ada.set_data("still here")).await.unwrap();
-    let change = next(&mut seen).await;
+    let change = next_change(&mut observed).await;
     assert_eq!(ids(&change.changed), ["ada"], "{change:?}");
     assert!(
         change.left.is_empty() && change.joined.is_empty(),
@@ -135,21 +142,24 @@ async fn curator_320_a_member_stays_through_a_lost_connection_and_is_back_after_
 
     fixture.kill_session(&client).await;
     let old = before.members[0].session;
-    let back = loop {
-        let change = next(&mut seen).await;
+    let rejoined = loop {
+        let change = next_change(&mut observed).await;
         if let Some(ada) = change.members.first() {
             break ada.clone();
         }
     };
-    assert!(back.session != old && back.session == client.session_id());
-    assert_eq!((&*back.id, &back.data[..]), ("ada", &b"still here"[..]));
+    assert!(rejoined.session != old && rejoined.session == client.session_id());
+    assert_eq!(
+        (&*rejoined.id, &rejoined.data[..]),
+        ("ada", &b"still here"[..])
+    );
     // The member's own view has come through the same.
-    while next(&mut changes).await.members != [back.clone()] {}
+    while next_change(&mut changes).await.members != [rejoined.clone()] {}
 }
 
 /// Also when the earlier one has to look at the node again.
 #[tokio::test]
-async fn two_members_with_one_id_do_not_fight() {
+async fn displaced_member_does_not_reclaim_duplicate_id() {
     let fixture = fixture("one-id").await;
     let (early, proxy) = fixture.proxied(LONG_SESSION).await;
     let late = fixture.client().await;
@@ -159,14 +169,14 @@ async fn two_members_with_one_id_do_not_fight() {
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     let node = format!("{}/ada", fixture.path);
     let before = late.exists(&node).await.unwrap();
-    let looks = || {
+    let exists_count = || {
         let requests = proxy.requests();
         requests.iter().filter(|op| **op == OpCode::EXISTS).count()
     };
-    let looked = looks();
+    let count_before = exists_count();
     proxy.disconnect_all();
     eventually("another look", WAIT_TIMEOUT, async || {
-        (looks() > looked).then_some(())
+        (exists_count() > count_before).then_some(())
     })
     .await;
     // Behind whatever followed from it.
@@ -179,7 +189,7 @@ async fn two_members_with_one_id_do_not_fight() {
 }
 
 #[tokio::test]
-async fn the_first_question_of_a_new_member_is_answered_with_all() {
+async fn new_member_sees_all_members_on_first_read() {
     let fixture = fixture("first").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let _ada = join(&fixture, &other, "ada").await;
@@ -187,62 +197,62 @@ async fn the_first_question_of_a_new_member_is_answered_with_all() {
     let eve = join(&fixture, &client, "eve").await;
     let members = eve.group().members().await.unwrap();
     assert_eq!(ids(&members), ["ada", "bob", "eve"]);
-    let first = next(&mut eve.group().changes()).await;
+    let first = next_change(&mut eve.group().changes()).await;
     assert_eq!(first.members, members);
 }
 
 /// Servers before 3.9 would end the group's watch with the first event of another one on its path.
 #[tokio::test]
-async fn other_watches_of_the_client_on_the_path_do_not_end_the_changes() {
+async fn other_watches_on_group_path_do_not_stop_change_stream() {
     let fixture = fixture("watches").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     client.create(&fixture.path, "").await.unwrap();
     observer.sync(&fixture.path).await.unwrap();
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
     let mut known = BTreeMap::new();
-    assert_eq!(next(&mut changes).await, GroupChange::default());
+    assert_eq!(next_change(&mut changes).await, GroupChange::default());
     let (_, node) = observer.exists(&fixture.path).watch().await.unwrap();
     let (_, children) = observer.get_children(&fixture.path).watch().await.unwrap();
     client.set_data(&fixture.path, "").await.unwrap();
     with_timeout(node).await;
     let _ada = join(&fixture, &client, "ada").await;
-    until(&mut changes, &mut known, &["ada"]).await;
+    replay_until(&mut changes, &mut known, &["ada"]).await;
     with_timeout(children).await;
     // One that is given up, too.
     drop(observer.exists(&fixture.path).watch().await.unwrap());
     let _bob = join(&fixture, &client, "bob").await;
-    until(&mut changes, &mut known, &["ada", "bob"]).await;
+    replay_until(&mut changes, &mut known, &["ada", "bob"]).await;
 }
 
 #[tokio::test]
-async fn fs_r16_changes_that_an_observer_was_cut_off_from_are_told() {
+async fn fs_r16_changes_missed_while_disconnected_are_reported() {
     let fixture = fixture("gap").await;
     let client = fixture.client().await;
     let (observer, proxy) = fixture.proxied(LONG_SESSION).await;
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
     let mut known = BTreeMap::new();
-    let mut stays = Vec::new();
+    let mut members = Vec::new();
     // More than are read in one request.
     let names: Vec<_> = (0..70).map(|n| format!("{n:02}")).collect();
     for name in &names {
-        stays.push(join(&fixture, &client, name).await);
+        members.push(join(&fixture, &client, name).await);
     }
     let all: Vec<_> = names.iter().map(String::as_str).collect();
-    until(&mut changes, &mut known, &all).await;
+    replay_until(&mut changes, &mut known, &all).await;
     proxy.refuse(true);
     proxy.disconnect_all();
     wait_state(&observer, |state| !state.is_connected()).await;
-    with_timeout(stays.remove(0).leave()).await.unwrap();
+    with_timeout(members.remove(0).leave()).await.unwrap();
     let ada = join(&fixture, &client, "ada").await;
-    with_timeout(stays[0].set_data("new")).await.unwrap();
+    with_timeout(members[0].set_data("new")).await.unwrap();
     proxy.refuse(false);
     let now: Vec<_> = all[1..].iter().copied().chain(["ada"]).collect();
-    until(&mut changes, &mut known, &now).await;
+    replay_until(&mut changes, &mut known, &now).await;
     assert_eq!(&known["01"].data[..], b"new");
 
     fixture.kill_session(&observer).await;
     with_timeout(ada.leave()).await.unwrap();
-    until(&mut changes, &mut known, &all[1..]).await;
+    replay_until(&mut changes, &mut known, &all[1..]).await;
 }
 
 /// R15: what a change costs does not grow with the group.
@@ -261,7 +271,7 @@ async fn fs_r15_one_change_reads_one_member() {
     }
     observer.sync(&fixture.path).await.unwrap();
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
-    assert_eq!(next(&mut changes).await.members.len(), 100);
+    assert_eq!(next_change(&mut changes).await.members.len(), 100);
     let requests = || {
         let requests = proxy.requests();
         requests.iter().filter(|op| **op != OpCode::PING).count()
@@ -269,15 +279,15 @@ async fn fs_r15_one_change_reads_one_member() {
     for member in &members[..10] {
         let before = requests();
         with_timeout(member.set_data("busy")).await.unwrap();
-        let change = next(&mut changes).await;
+        let change = next_change(&mut changes).await;
         assert_eq!(ids(&change.changed), [member.id()]);
-        let made = requests() - before;
-        assert!(made <= 2, "{made} requests");
+        let sent = requests() - before;
+        assert!(sent <= 2, "{sent} requests");
     }
 }
 
 #[tokio::test]
-async fn ids_that_are_no_names_are_refused() {
+async fn invalid_member_ids_are_rejected() {
     let fixture = fixture("ids").await;
     let client = fixture.client().await;
     let join = |id| GroupMember::join(&client, &fixture.path, id, "").unwrap_err();

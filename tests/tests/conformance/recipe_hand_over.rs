@@ -12,20 +12,20 @@ use zk_recipes::{
 };
 
 /// Latches with these ids, each of a client of its own, in this order. The first one leads.
-async fn latches<const N: usize>(
+async fn start_latches<const N: usize>(
     fixture: &RecipeFixture,
     ids: [&str; N],
 ) -> [(Client, LeaderLatch); N] {
     let mut latches = Vec::new();
     for id in ids {
-        latches.push(start(fixture, fixture.client().await, id).await);
+        latches.push(start_latch(fixture, fixture.client().await, id).await);
     }
     drop(with_timeout(latches[0].1.leadership()).await.unwrap());
     latches.try_into().expect("as many as ids")
 }
 
 /// Returns when the latch has its place.
-async fn start(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, LeaderLatch) {
+async fn start_latch(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, LeaderLatch) {
     let builder = LeaderLatch::builder(&client, &fixture.path).id(id);
     let latch = builder.start().unwrap();
     eventually("a place in the queue", WAIT_TIMEOUT, async || {
@@ -35,9 +35,11 @@ async fn start(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, Le
     (client, latch)
 }
 
-async fn until_ids(latch: &LeaderLatch, expected: &[&str]) {
+async fn wait_participants(latch: &LeaderLatch, expected: &[&str]) {
     let ids = |participants: Vec<Participant>| -> Vec<_> {
-        let ids = participants.iter().map(|one| one.id().into_owned());
+        let ids = participants
+            .iter()
+            .map(|participant| participant.id().into_owned());
         ids.collect()
     };
     eventually(&format!("{expected:?}"), WAIT_TIMEOUT, async || {
@@ -47,7 +49,7 @@ async fn until_ids(latch: &LeaderLatch, expected: &[&str]) {
 }
 
 /// Closes each latch when it leads, in whichever order that is. Nobody waits for ever, and tokens grow.
-async fn all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: FencingToken) {
+async fn assert_all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: FencingToken) {
     let mut latches: Vec<_> = latches.into_iter().collect();
     while !latches.is_empty() {
         let leader = eventually("somebody leads", WAIT_TIMEOUT, async || {
@@ -65,22 +67,22 @@ async fn all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: Fenc
     }
 }
 
-fn is_refused<T: std::fmt::Debug>(
-    done: Result<T, Error>,
-    wanted: impl Fn(&ErrorKind) -> bool,
+fn fails_with<T: std::fmt::Debug>(
+    result: Result<T, Error>,
+    predicate: impl Fn(&ErrorKind) -> bool,
 ) -> bool {
-    let refused = done.unwrap_err();
-    wanted(refused.kind()) || panic!("{refused}")
+    let error = result.unwrap_err();
+    predicate(error.kind()) || panic!("{error}")
 }
 
 #[tokio::test]
-async fn the_one_that_is_named_leads_and_those_ahead_of_it_queue_again() {
+async fn successor_leads_and_skipped_latches_requeue() {
     let fixture = RecipeFixture::new("hand-over").await;
-    let [(_a, first), (_b, second), (_c, third), (_d, named)] =
-        latches(&fixture, ["first", "second", "third", "named"]).await;
-    let (behind, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (_e, last) = start(&fixture, behind, "last").await;
-    until_ids(&first, &["first", "second", "third", "named", "last"]).await;
+    let [(_a, first), (_b, second), (_c, third), (_d, successor)] =
+        start_latches(&fixture, ["first", "second", "third", "named"]).await;
+    let (last_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (_e, last) = start_latch(&fixture, last_client, "last").await;
+    wait_participants(&first, &["first", "second", "third", "named", "last"]).await;
     let requests = |proxy: &Proxy| {
         let requests = proxy.requests().into_iter();
         requests.filter(|op| *op != OpCode::PING).count()
@@ -95,9 +97,9 @@ async fn the_one_that_is_named_leads_and_those_ahead_of_it_queue_again() {
     let (stopped, next) = tokio::join!(with_timeout(work), with_timeout(first.hand_over("named")));
     assert_eq!(next.unwrap().id(), "named");
     let loss = LossReason::HandedOver;
-    assert!(is_refused(
+    assert!(fails_with(
         stopped,
-        |kind| matches!(kind, ErrorKind::Lost(why) if *why == loss)
+        |kind| matches!(kind, ErrorKind::Lost(reason) if *reason == loss)
     ));
     assert_eq!(
         with_timeout(states.next()).await,
@@ -107,85 +109,85 @@ async fn the_one_that_is_named_leads_and_those_ahead_of_it_queue_again() {
         })
     );
     // The work has ended, but its guard is there, and with it the node.
-    assert!(!named.is_leading());
+    assert!(!successor.is_leading());
     drop(term);
-    let next = with_timeout(named.leadership()).await.unwrap();
+    let next = with_timeout(successor.leadership()).await.unwrap();
     assert!(next.fencing_token() > token && !first.is_leading());
     let token = next.fencing_token();
     drop(next);
     // Those three in the order in which they came back.
     eventually("all are back", WAIT_TIMEOUT, async || {
-        let all = named.participants().await.unwrap();
+        let all = successor.participants().await.unwrap();
         assert_eq!(all[0].id(), "named");
         (all.len() == 5 && all[1].id() == "last").then_some(())
     })
     .await;
     assert_eq!(requests(&proxy), before, "who is behind was disturbed");
-    with_timeout(named.close()).await.unwrap();
-    all_lead([first, second, third, last], token).await;
+    with_timeout(successor.close()).await.unwrap();
+    assert_all_lead([first, second, third, last], token).await;
     fixture.wait_clean(&fixture.client().await).await;
 }
 
 /// As a process does that makes way for another one and ends.
 #[tokio::test]
-async fn whoever_hands_over_can_leave_at_once() {
+async fn leader_can_close_immediately_after_hand_over() {
     let fixture = RecipeFixture::new("hand-over-leave").await;
     for holds_guard in [false, true] {
-        let [(client, first), (_b, _second), (_c, named)] =
-            latches(&fixture, ["first", "second", "named"]).await;
+        let [(client, first), (_b, _second), (_c, successor)] =
+            start_latches(&fixture, ["first", "second", "named"]).await;
         let term = with_timeout(first.leadership()).await.unwrap();
         let (token, node) = (term.fencing_token(), term.path().to_owned());
         let term = holds_guard.then_some(term);
         with_timeout(first.hand_over("named")).await.unwrap();
         with_timeout(first.close()).await.unwrap();
         if let Some(term) = term {
-            assert!(!named.is_leading());
+            assert!(!successor.is_leading());
             with_timeout(term.release()).await.unwrap();
             assert!(client.exists(&node).await.unwrap().is_none());
         }
-        let next = with_timeout(named.leadership()).await.unwrap();
+        let next = with_timeout(successor.leadership()).await.unwrap();
         assert!(next.fencing_token() > token);
-        drop((next, named, _second));
+        drop((next, successor, _second));
         fixture.wait_clean(&client).await;
     }
 }
 
 #[tokio::test]
-async fn a_selector_hands_over_and_leads_again_later() {
+async fn selector_requeues_after_hand_over() {
     let fixture = RecipeFixture::new("hand-over-selector").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let selector = |client, id| {
         let builder = LeaderSelector::builder(client, &fixture.path).id(id);
         builder.auto_requeue().build().unwrap()
     };
-    let [first, second, named] = [
+    let [first, second, successor] = [
         selector(&client, "first"),
         selector(&other, "second"),
         selector(&other, "named"),
     ];
-    let led = std::sync::Mutex::new(Vec::new());
-    let queued = async |count| {
+    let terms = std::sync::Mutex::new(Vec::new());
+    let wait_queue_len = async |count| {
         eventually("a place in the queue", WAIT_TIMEOUT, async || {
             (first.participants().await.unwrap().len() == count).then_some(())
         })
         .await;
     };
-    let of_first = first.run(async |term| {
-        led.lock().unwrap().push(("first", term.fencing_token()));
-        if led.lock().unwrap().len() > 1 {
+    let run_first = first.run(async |term| {
+        terms.lock().unwrap().push(("first", term.fencing_token()));
+        if terms.lock().unwrap().len() > 1 {
             return Err::<(), _>("enough");
         }
-        queued(3).await;
+        wait_queue_len(3).await;
         first.hand_over("named").await.unwrap();
         // Not reached: the work is dropped where it awaits.
         std::future::pending().await
     });
-    let of = |name, selector: LeaderSelector, place| {
-        let (led, queued) = (&led, &queued);
+    let run_once = |name, selector: LeaderSelector, position| {
+        let (terms, wait_queue_len) = (&terms, &wait_queue_len);
         async move {
-            queued(place).await;
+            wait_queue_len(position).await;
             let run = selector.run(async |term| {
-                led.lock().unwrap().push((name, term.fencing_token()));
+                terms.lock().unwrap().push((name, term.fencing_token()));
                 Err::<(), _>("enough")
             });
             run.await
@@ -193,47 +195,50 @@ async fn a_selector_hands_over_and_leads_again_later() {
     };
     let all = async {
         tokio::join!(
-            of_first,
-            of("second", second.clone(), 1),
-            of("named", named.clone(), 2)
+            run_first,
+            run_once("second", second.clone(), 1),
+            run_once("named", successor.clone(), 2)
         )
     };
     let (one, two, three) = with_timeout(all).await;
-    for ended in [one, two, three] {
-        assert_eq!(ended.unwrap(), Err("enough"));
+    for result in [one, two, three] {
+        assert_eq!(result.unwrap(), Err("enough"));
     }
-    let led = led.into_inner().unwrap();
-    assert_eq!((led.len(), led[0].0, led[1].0), (4, "first", "named"));
-    assert!(led.is_sorted_by(|one, next| one.1 < next.1), "{led:?}");
+    let terms = terms.into_inner().unwrap();
+    assert_eq!((terms.len(), terms[0].0, terms[1].0), (4, "first", "named"));
+    assert!(
+        terms.is_sorted_by(|prev, next| prev.1 < next.1),
+        "{terms:?}"
+    );
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn a_refused_hand_over_changes_nothing() {
+async fn rejected_hand_over_leaves_queue_unchanged() {
     let fixture = RecipeFixture::new("hand-over-refused").await;
-    let [(client, first), (_b, second)] = latches(&fixture, ["first", "second"]).await;
+    let [(client, first), (_b, second)] = start_latches(&fixture, ["first", "second"]).await;
     // As Curator and older versions name theirs.
-    let theirs = format!(
+    let curator_node = format!(
         "{}/_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-",
         fixture.path
     );
-    let theirs = client
-        .create(theirs, "java")
+    let curator_node = client
+        .create(curator_node, "java")
         .mode(CreateMode::EphemeralSequential);
-    let theirs = theirs.send().await.unwrap().path;
-    let (_c, third) = start(&fixture, fixture.client().await, "third").await;
+    let curator_node = curator_node.send().await.unwrap().path;
+    let (_c, third) = start_latch(&fixture, fixture.client().await, "third").await;
     let before = fixture.children(&client).await;
-    assert!(is_refused(
+    assert!(fails_with(
         with_timeout(first.hand_over("third")).await,
-        |kind| matches!(kind, ErrorKind::NotMovable { node } if theirs.name() == Some(node))
+        |kind| matches!(kind, ErrorKind::NotMovable { node } if curator_node.name() == Some(node))
     ));
-    for nobody in ["first", "fourth"] {
-        assert!(is_refused(
-            with_timeout(first.hand_over(nobody)).await,
-            |kind| matches!(kind, ErrorKind::ParticipantNotFound { id } if id == nobody)
+    for bad_id in ["first", "fourth"] {
+        assert!(fails_with(
+            with_timeout(first.hand_over(bad_id)).await,
+            |kind| matches!(kind, ErrorKind::ParticipantNotFound { id } if id == bad_id)
         ));
     }
-    assert!(is_refused(
+    assert!(fails_with(
         with_timeout(second.hand_over("third")).await,
         |kind| matches!(kind, ErrorKind::NotLeader)
     ));
@@ -248,13 +253,13 @@ async fn a_refused_hand_over_changes_nothing() {
         is_next.then_some(())
     })
     .await;
-    client.delete(&theirs).await.unwrap();
+    client.delete(&curator_node).await.unwrap();
     drop(with_timeout(third.leadership()).await.unwrap());
 }
 
 /// A mutex on the path of selectors may be told to fail when it loses its node.
 #[tokio::test]
-async fn a_mutex_ahead_of_the_one_that_is_named_is_not_moved() {
+async fn set_successor_refuses_to_move_waiting_mutex() {
     let fixture = RecipeFixture::new("hand-over-mutex").await;
     let client = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -265,63 +270,63 @@ async fn a_mutex_ahead_of_the_one_that_is_named_is_not_moved() {
     let selector = LeaderSelector::builder(&client, &fixture.path).id("selector");
     let selector = selector.build().unwrap();
     let run = selector.run(async |_| Ok::<_, ()>(()));
-    let appoint = async {
+    let set_successor = async {
         let observer = LeaderObserver::new(&client, &fixture.path).unwrap();
         eventually("a place in the queue", WAIT_TIMEOUT, async || {
             (selector.position().await.unwrap() == Some(2)).then_some(())
         })
         .await;
-        let refused = observer.set_successor("selector").await;
-        assert!(is_refused(refused, |kind| matches!(
+        let result = observer.set_successor("selector").await;
+        assert!(fails_with(result, |kind| matches!(
             kind,
             ErrorKind::NotMovable { .. }
         )));
         observer.set_successor("mutex").await.unwrap();
         drop((guard, waiting));
     };
-    let (done, ()) = with_timeout(async { tokio::join!(run, appoint) }).await;
+    let (done, ()) = with_timeout(async { tokio::join!(run, set_successor) }).await;
     done.unwrap().unwrap();
     fixture.wait_clean(&client).await;
 }
 
 /// Whichever request or reply is lost, the outcome is the same.
 #[tokio::test]
-async fn a_hand_over_survives_lost_connections() {
+async fn hand_over_survives_connection_loss() {
     for op in [OpCode::GET_CHILDREN2, OpCode::GET_DATA, OpCode::MULTI] {
-        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-            let fixture = RecipeFixture::new(&format!("hand-over-{op}-{reach:?}")).await;
+        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+            let fixture = RecipeFixture::new(&format!("hand-over-{op}-{fate:?}")).await;
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-            let (_a, first) = start(&fixture, client, "first").await;
+            let (_a, first) = start_latch(&fixture, client, "first").await;
             let token = with_timeout(first.leadership())
                 .await
                 .unwrap()
                 .fencing_token();
-            let (_b, second) = start(&fixture, fixture.client().await, "second").await;
-            let (_c, third) = start(&fixture, fixture.client().await, "third").await;
-            proxy.disconnect_at_request(op, 1, reach);
+            let (_b, second) = start_latch(&fixture, fixture.client().await, "second").await;
+            let (_c, third) = start_latch(&fixture, fixture.client().await, "third").await;
+            proxy.disconnect_at_request(op, 1, fate);
             let next = with_timeout(first.hand_over("third")).await;
-            assert_eq!(next.unwrap().id(), "third", "{op} {reach:?}");
+            assert_eq!(next.unwrap().id(), "third", "{op} {fate:?}");
             let term = with_timeout(third.leadership()).await.unwrap();
             assert!(term.fencing_token() > token);
             let token = term.fencing_token();
             drop(term);
             with_timeout(third.close()).await.unwrap();
-            all_lead([first, second], token).await;
+            assert_all_lead([first, second], token).await;
         }
     }
 }
 
 /// Each of those who are concerned loses its session in the middle: when the named one is next, and the leader's work has not ended.
 #[tokio::test]
-async fn whoever_dies_in_the_middle_keeps_nobody() {
-    for dies in 0..4 {
-        let fixture = RecipeFixture::new(&format!("hand-over-dies-{dies}")).await;
-        let latches = latches(&fixture, ["first", "second", "named", "last"]).await;
+async fn session_expiry_during_hand_over_does_not_block_election() {
+    for victim in 0..4 {
+        let fixture = RecipeFixture::new(&format!("hand-over-dies-{victim}")).await;
+        let latches = start_latches(&fixture, ["first", "second", "named", "last"]).await;
         let term = with_timeout(latches[0].1.leadership()).await.unwrap();
         let token = term.fencing_token();
         with_timeout(latches[0].1.hand_over("named")).await.unwrap();
-        fixture.kill_session(&latches[dies].0).await;
-        if dies == 0 {
+        fixture.kill_session(&latches[victim].0).await;
+        if victim == 0 {
             // The leader's node went with its session, whoever has the guard.
             let next = with_timeout(latches[2].1.leadership()).await.unwrap();
             assert!(next.fencing_token() > token);
@@ -329,21 +334,21 @@ async fn whoever_dies_in_the_middle_keeps_nobody() {
             assert!(latches.iter().all(|(_, latch)| !latch.is_leading()));
         }
         drop(term);
-        if dies == 2 {
+        if victim == 2 {
             let next = with_timeout(latches[3].1.leadership()).await.unwrap();
             assert!(next.fencing_token() > token);
         }
         let (clients, latches): (Vec<_>, Vec<_>) = latches.into_iter().unzip();
-        all_lead(latches, token).await;
+        assert_all_lead(latches, token).await;
         fixture.wait_clean(&clients[1]).await;
     }
 }
 
 #[tokio::test]
-async fn of_two_hand_overs_at_the_same_time_one_is_done() {
+async fn only_one_of_two_concurrent_hand_overs_succeeds() {
     let fixture = RecipeFixture::new("hand-over-two").await;
     let [(_a, first), (_b, second), (_c, third), (_d, fourth)] =
-        latches(&fixture, ["first", "second", "third", "fourth"]).await;
+        start_latches(&fixture, ["first", "second", "third", "fourth"]).await;
     let token = with_timeout(first.leadership())
         .await
         .unwrap()
@@ -351,7 +356,7 @@ async fn of_two_hand_overs_at_the_same_time_one_is_done() {
     let both = async { tokio::join!(first.hand_over("fourth"), first.hand_over("third")) };
     let (one, other) = with_timeout(both).await;
     assert_eq!(one.unwrap().id(), "fourth");
-    assert!(is_refused(other, |kind| matches!(
+    assert!(fails_with(other, |kind| matches!(
         kind,
         ErrorKind::NotLeader
     )));
@@ -360,16 +365,16 @@ async fn of_two_hand_overs_at_the_same_time_one_is_done() {
     let token = term.fencing_token();
     drop(term);
     with_timeout(fourth.close()).await.unwrap();
-    all_lead([first, second, third], token).await;
+    assert_all_lead([first, second, third], token).await;
 }
 
 /// Dropped anywhere, a hand-over leaves one leader, and everybody in the queue.
 #[tokio::test]
-async fn a_hand_over_that_is_dropped_anywhere_harms_nobody() {
+async fn cancelled_hand_over_keeps_leader_and_all_participants() {
     let fixture = RecipeFixture::new("hand-over-dropped").await;
-    let latches = latches(&fixture, ["0", "1", "2", "3"]).await;
+    let latches = start_latches(&fixture, ["0", "1", "2", "3"]).await;
     let mut last = None;
-    for when in drop_points(12) {
+    for point in drop_points(12) {
         let leader = eventually("somebody leads", WAIT_TIMEOUT, async || {
             latches.iter().position(|(_, latch)| latch.is_leading())
         })
@@ -379,7 +384,7 @@ async fn a_hand_over_that_is_dropped_anywhere_harms_nobody() {
             .await
             .unwrap()
             .fencing_token();
-        assert!(last <= Some(token), "{when:?}");
+        assert!(last <= Some(token), "{point:?}");
         last = Some(token);
         let all = eventually("all in the queue", WAIT_TIMEOUT, async || {
             let all = latch.participants().await.unwrap();
@@ -387,7 +392,7 @@ async fn a_hand_over_that_is_dropped_anywhere_harms_nobody() {
         })
         .await;
         let id = all.last().unwrap().id().into_owned();
-        let done = with_timeout(drop_at(latch.hand_over(&id), when)).await;
+        let done = with_timeout(drop_at(latch.hand_over(&id), point)).await;
         if let Some(next) = done {
             assert_eq!(next.unwrap().id(), id);
         }

@@ -13,16 +13,19 @@ use zk_recipes::{
     LeaderStateChanges, LossReason, Revoker,
 };
 
-fn latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
+fn start_latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
     let builder = LeaderLatch::builder(client, &fixture.path).id(id);
     builder.start().unwrap()
 }
 
-async fn until(changes: &mut LeaderStateChanges, wanted: impl Fn(LeaderState) -> bool) {
-    with_timeout(async { while !wanted(changes.next().await.expect("a state")) {} }).await;
+async fn wait_leader_state(
+    changes: &mut LeaderStateChanges,
+    predicate: impl Fn(LeaderState) -> bool,
+) {
+    with_timeout(async { while !predicate(changes.next().await.expect("a state")) {} }).await;
 }
 
-async fn until_position(latch: &LeaderLatch, position: usize) {
+async fn wait_position(latch: &LeaderLatch, position: usize) {
     eventually("a place in the queue", WAIT_TIMEOUT, async || {
         (latch.position().await.unwrap() == Some(position)).then_some(())
     })
@@ -30,40 +33,43 @@ async fn until_position(latch: &LeaderLatch, position: usize) {
 }
 
 #[tokio::test]
-async fn those_who_take_part_know_each_other() {
+async fn latches_report_participants_and_leader() {
     let fixture = RecipeFixture::new("leader-participants").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = latch(&client, &fixture, "first");
-    until_position(&first, 0).await;
-    let second = latch(&other, &fixture, "second");
-    until_position(&second, 1).await;
-    let third = latch(&client, &fixture, "");
-    until_position(&third, 2).await;
+    let first = start_latch(&client, &fixture, "first");
+    wait_position(&first, 0).await;
+    let second = start_latch(&other, &fixture, "second");
+    wait_position(&second, 1).await;
+    let third = start_latch(&client, &fixture, "");
+    wait_position(&third, 2).await;
     let participants = third.participants().await.unwrap();
-    let ids: Vec<_> = participants.iter().map(|one| one.id()).collect();
+    let ids: Vec<_> = participants
+        .iter()
+        .map(|participant| participant.id())
+        .collect();
     assert_eq!(ids, ["first", "second", ""]);
     assert_eq!(second.leader().await.unwrap().unwrap().id(), "first");
     let states = [&first, &second, &third].map(LeaderLatch::is_leading);
     assert_eq!(states, [true, false, false]);
-    let limited = second.leadership_timeout(Duration::from_millis(50));
-    assert!(with_timeout(limited).await.unwrap().is_none());
+    let timed_wait = second.leadership_timeout(Duration::from_millis(50));
+    assert!(with_timeout(timed_wait).await.unwrap().is_none());
     // Whoever waited in vain keeps his place.
     with_timeout(first.close()).await.unwrap();
     drop(with_timeout(second.leadership()).await.unwrap());
-    until_position(&third, 1).await;
+    wait_position(&third, 1).await;
     with_timeout(third.close()).await.unwrap();
     with_timeout(second.close()).await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn the_leadership_ends_with_the_latch_and_its_last_guard() {
+async fn leadership_lasts_until_latch_and_last_guard_are_gone() {
     let fixture = RecipeFixture::new("leader-guards").await;
     let client = fixture.client().await;
-    let first = latch(&client, &fixture, "first");
+    let first = start_latch(&client, &fixture, "first");
     let term = with_timeout(first.leadership()).await.unwrap();
-    let second = latch(&client, &fixture, "second");
-    until_position(&second, 1).await;
+    let second = start_latch(&client, &fixture, "second");
+    wait_position(&second, 1).await;
     // The latch leads on.
     term.release().await.unwrap();
     let term = with_timeout(first.leadership()).await.unwrap();
@@ -87,16 +93,16 @@ async fn the_leadership_ends_with_the_latch_and_its_last_guard() {
 
 /// CURATOR-171: nobody leads without a node.
 #[tokio::test]
-async fn curator_171_a_leader_whose_node_is_deleted_steps_down_at_once() {
+async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
     let fixture = RecipeFixture::new("leader-deleted").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = latch(&client, &fixture, "first");
+    let first = start_latch(&client, &fixture, "first");
     let term = with_timeout(first.leadership()).await.unwrap();
     let token = term.fencing_token();
     let mut changes = first.state_changes();
-    until(&mut changes, LeaderState::is_leading).await;
-    let second = latch(&other, &fixture, "second");
-    until_position(&second, 1).await;
+    wait_leader_state(&mut changes, LeaderState::is_leading).await;
+    let second = start_latch(&other, &fixture, "second");
+    wait_position(&second, 1).await;
     other.delete(term.path()).await.unwrap();
     let stopped = with_timeout(term.run(std::future::pending::<()>())).await;
     assert!(stopped.unwrap_err().is_lost());
@@ -116,13 +122,13 @@ async fn curator_171_a_leader_whose_node_is_deleted_steps_down_at_once() {
     let next = with_timeout(second.leadership()).await.unwrap();
     assert!(next.fencing_token() > token);
     // It queues again, and leads a later term.
-    until_position(&first, 1).await;
+    wait_position(&first, 1).await;
     let token = next.fencing_token();
     drop(next);
     second.close().await.unwrap();
     let again = with_timeout(first.leadership()).await.unwrap();
     assert!(again.fencing_token() > token);
-    until(&mut changes, |state| {
+    wait_leader_state(&mut changes, |state| {
         state == LeaderState::Leading(again.fencing_token())
     })
     .await;
@@ -130,7 +136,7 @@ async fn curator_171_a_leader_whose_node_is_deleted_steps_down_at_once() {
 
 /// Whoever follows the states is told of each loss, and why.
 #[tokio::test]
-async fn each_loss_of_the_leadership_has_its_reason() {
+async fn lost_state_reports_loss_reason() {
     let fixture = RecipeFixture::new("leader-reasons").await;
     let watcher = fixture.client().await;
     for loss in [
@@ -139,11 +145,11 @@ async fn each_loss_of_the_leadership_has_its_reason() {
         LossReason::ClientClosed,
     ] {
         let client = fixture.client().await;
-        let latch = latch(&client, &fixture, "leader");
+        let latch = start_latch(&client, &fixture, "leader");
         let term = with_timeout(latch.leadership()).await.unwrap();
         let token = term.fencing_token();
         let mut changes = latch.state_changes();
-        until(&mut changes, LeaderState::is_leading).await;
+        wait_leader_state(&mut changes, LeaderState::is_leading).await;
         match loss {
             LossReason::SessionEnded => fixture.kill_session(&client).await,
             LossReason::NodeDeleted => watcher.delete(term.path()).await.unwrap(),
@@ -169,10 +175,10 @@ async fn each_loss_of_the_leadership_has_its_reason() {
 
 /// CURATOR-696, CURATOR-644, CURATOR-652: the next session leads with a node of its own only, and there is never more than one node.
 #[tokio::test]
-async fn curator_696_a_new_session_is_a_new_term() {
+async fn curator_696_new_session_starts_new_term() {
     let fixture = RecipeFixture::new("leader-session").await;
     let client = fixture.client().await;
-    let latch = latch(&client, &fixture, "only");
+    let latch = start_latch(&client, &fixture, "only");
     let mut changes = latch.state_changes();
     let mut last = None;
     for _ in 0..5 {
@@ -180,10 +186,10 @@ async fn curator_696_a_new_session_is_a_new_term() {
         assert_eq!(term.session_id(), client.session_id());
         assert!(last < Some(term.fencing_token()));
         last = Some(term.fencing_token());
-        until(&mut changes, LeaderState::is_leading).await;
+        wait_leader_state(&mut changes, LeaderState::is_leading).await;
         fixture.kill_session(&client).await;
         with_timeout(term.lost()).await;
-        until(
+        wait_leader_state(
             &mut changes,
             |state| matches!(state, LeaderState::Lost { token, .. } if Some(token) == last),
         )
@@ -195,28 +201,28 @@ async fn curator_696_a_new_session_is_a_new_term() {
 
 /// CURATOR-504, CURATOR-620: a connection that comes and goes creates no nodes, and the term goes on with its token.
 #[tokio::test]
-async fn curator_504_a_flapping_connection_neither_ends_a_term_nor_a_place() {
+async fn curator_504_flapping_connection_keeps_term_and_queue_position() {
     let fixture = RecipeFixture::new("leader-flapping").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let leader = latch(&client, &fixture, "leader");
+    let leader = start_latch(&client, &fixture, "leader");
     let token = with_timeout(leader.leadership())
         .await
         .unwrap()
         .fencing_token();
-    let waiting = latch(&client, &fixture, "waiting");
-    until_position(&waiting, 1).await;
+    let waiting = start_latch(&client, &fixture, "waiting");
+    wait_position(&waiting, 1).await;
     let mut before = fixture.children(&watcher).await;
     before.sort_unstable();
     let mut changes = leader.state_changes();
-    until(&mut changes, LeaderState::is_leading).await;
+    wait_leader_state(&mut changes, LeaderState::is_leading).await;
     for _ in 0..20 {
         // Otherwise the client can reconnect before the latch has seen the disconnect.
         proxy.refuse(true);
         proxy.disconnect_all();
-        until(&mut changes, |state| state == LeaderState::Suspended(token)).await;
+        wait_leader_state(&mut changes, |state| state == LeaderState::Suspended(token)).await;
         proxy.refuse(false);
-        until(&mut changes, |state| state == LeaderState::Leading(token)).await;
+        wait_leader_state(&mut changes, |state| state == LeaderState::Leading(token)).await;
     }
     let mut after = fixture.children(&watcher).await;
     after.sort_unstable();
@@ -226,14 +232,14 @@ async fn curator_504_a_flapping_connection_neither_ends_a_term_nor_a_place() {
 
 /// A leader in a partition knows that it does not lead before the next one does.
 #[tokio::test]
-async fn curator_460_a_leader_in_a_partition_steps_down_before_the_next_one_leads() {
+async fn curator_460_partitioned_leader_steps_down_before_successor_leads() {
     let fixture = RecipeFixture::new("leader-partition").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-    let first = latch(&client, &fixture, "first");
+    let first = start_latch(&client, &fixture, "first");
     drop(with_timeout(first.leadership()).await.unwrap());
-    let second = latch(&other, &fixture, "second");
-    until_position(&second, 1).await;
+    let second = start_latch(&other, &fixture, "second");
+    wait_position(&second, 1).await;
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     let next = with_timeout(second.leadership()).await.unwrap();
@@ -241,17 +247,17 @@ async fn curator_460_a_leader_in_a_partition_steps_down_before_the_next_one_lead
     proxy.disconnect_all();
     proxy.heal();
     wait_state(&client, SessionState::is_connected).await;
-    until_position(&first, 1).await;
+    wait_position(&first, 1).await;
     assert!(next.is_held());
 }
 
 /// CURATOR-724: the path goes while the latch is cut off, and is made again.
 #[tokio::test]
-async fn curator_724_a_path_that_was_deleted_is_made_again() {
+async fn curator_724_deleted_election_path_is_recreated() {
     let fixture = RecipeFixture::new("leader-path").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let latch = latch(&client, &fixture, "");
+    let latch = start_latch(&client, &fixture, "");
     let term = with_timeout(latch.leadership()).await.unwrap();
     let token = term.fencing_token();
     proxy.refuse(true);
@@ -266,17 +272,17 @@ async fn curator_724_a_path_that_was_deleted_is_made_again() {
 }
 
 #[tokio::test]
-async fn a_latch_beside_a_lock_is_refused() {
+async fn latch_on_lock_path_fails_with_recipe_conflict() {
     let fixture = RecipeFixture::new("leader-lock").await;
     let client = fixture.client().await;
     let mutex = InterProcessMutex::new(&client, &fixture.path).unwrap();
     let guard = with_timeout(mutex.acquire()).await.unwrap();
-    let latch = latch(&client, &fixture, "late");
-    let refused = with_timeout(latch.leadership()).await.unwrap_err();
+    let latch = start_latch(&client, &fixture, "late");
+    let error = with_timeout(latch.leadership()).await.unwrap_err();
     let node = guard.path().name().unwrap().to_owned();
     assert!(
-        matches!(refused.kind(), ErrorKind::RecipeConflict { node: found } if *found == node),
-        "{refused}"
+        matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if *found == node),
+        "{error}"
     );
     assert_eq!(latch.state(), LeaderState::Closed);
     fixture.wait_children(&client, 1).await;
@@ -287,15 +293,15 @@ async fn a_latch_beside_a_lock_is_refused() {
 
 /// The other way round: the list that an acquire reads anyway shows the latch.
 #[tokio::test]
-async fn a_lock_beside_a_latch_is_refused_without_a_request_more() {
+async fn lock_on_latch_path_detects_conflict_without_extra_request() {
     let fixture = RecipeFixture::new("leader-then-lock").await;
     let client = fixture.client().await;
     let (other, proxy) = fixture.proxied(LONG_SESSION).await;
-    let latch = latch(&client, &fixture, "leader");
+    let latch = start_latch(&client, &fixture, "leader");
     drop(with_timeout(latch.leadership()).await.unwrap());
     let lock = InterProcessReadWriteLock::new(&other, &fixture.path).unwrap();
     for attempt in 0..4 {
-        let refused = match attempt {
+        let result = match attempt {
             0 => with_timeout(fixture.mutex(&other).try_acquire())
                 .await
                 .map(drop),
@@ -305,10 +311,10 @@ async fn a_lock_beside_a_latch_is_refused_without_a_request_more() {
             2 => with_timeout(lock.write_lock().acquire()).await.map(drop),
             _ => with_timeout(lock.read_lock().acquire()).await.map(drop),
         };
-        let refused = refused.unwrap_err();
+        let error = result.unwrap_err();
         assert!(
-            matches!(refused.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
-            "{refused}"
+            matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
+            "{error}"
         );
         // The node of whoever was refused is there for a moment, and is of another recipe than the next one.
         fixture.wait_children(&client, 1).await;
@@ -318,33 +324,30 @@ async fn a_lock_beside_a_latch_is_refused_without_a_request_more() {
     fixture.wait_clean(&client).await;
     let before = proxy.requests().len();
     drop(with_timeout(fixture.mutex(&other).acquire()).await.unwrap());
-    let made = proxy.requests().split_off(before);
-    let asked = |wanted| made.iter().filter(|op| **op == wanted).count();
-    assert_eq!(asked(OpCode::GET_CHILDREN2), 1, "{made:?}");
+    let sent = proxy.requests().split_off(before);
+    let count = |opcode| sent.iter().filter(|op| **op == opcode).count();
+    assert_eq!(count(OpCode::GET_CHILDREN2), 1, "{sent:?}");
 }
 
 /// Curator's latches wait with a watch that any change of the node uses up.
 #[tokio::test]
-async fn nobody_writes_into_the_node_of_a_latch() {
+async fn revoke_does_not_write_to_latch_node() {
     let fixture = RecipeFixture::new("leader-revoke").await;
     let client = fixture.client().await;
-    let latch = latch(&client, &fixture, "leader");
+    let latch = start_latch(&client, &fixture, "leader");
     let term = with_timeout(latch.leadership()).await.unwrap();
-    let refused = Revoker::attempt_revoke(&client, term.path()).await;
-    let refused = refused.unwrap_err();
-    assert!(
-        matches!(refused.kind(), ErrorKind::NotRevocable),
-        "{refused}"
-    );
+    let result = Revoker::attempt_revoke(&client, term.path()).await;
+    let error = result.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::NotRevocable), "{error}");
     assert_eq!(client.get_data(term.path()).await.unwrap().stat.version, 0);
 }
 
 /// A client that is closed ends the latch, which says so.
 #[tokio::test]
-async fn a_latch_of_a_closed_client_says_so() {
+async fn leadership_fails_after_client_is_closed() {
     let fixture = RecipeFixture::new("leader-closed").await;
     let client = fixture.client().await;
-    let latch = latch(&client, &fixture, "");
+    let latch = start_latch(&client, &fixture, "");
     let term = with_timeout(latch.leadership()).await.unwrap();
     client.close().await.unwrap();
     with_timeout(term.lost()).await;

@@ -12,18 +12,18 @@ use zk_client::{Client, OpCode};
 use zk_recipes::{GuardWatcher, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState};
 
 /// So long does an answer take where a test has to act before it is there.
-const SLOW: Duration = Duration::from_millis(20);
+const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("election-{test}")).await
 }
 
-fn latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
+fn start_latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
     let builder = LeaderLatch::builder(client, &fixture.path).id(id);
     builder.start().unwrap()
 }
 
-async fn until_position(latch: &LeaderLatch, position: usize) {
+async fn wait_position(latch: &LeaderLatch, position: usize) {
     eventually("a place in the queue", WAIT_TIMEOUT, async || {
         (latch.position().await.unwrap() == Some(position)).then_some(())
     })
@@ -31,54 +31,54 @@ async fn until_position(latch: &LeaderLatch, position: usize) {
 }
 
 /// How many requests there were, without pings.
-fn requests(proxy: &Proxy) -> usize {
+fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-async fn until_listed(proxy: &Proxy, lists_before: usize) {
+async fn wait_listing(proxy: &Proxy, count_before: usize) {
     eventually("the queue is listed", WAIT_TIMEOUT, async || {
-        (lists(proxy) > lists_before).then_some(())
+        (listing_count(proxy) > count_before).then_some(())
     })
     .await;
 }
 
-fn lists(proxy: &Proxy) -> usize {
+fn listing_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
-    let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
-    lists.count()
+    let listings = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
+    listings.count()
 }
 
 /// CURATOR-3, CURATOR-18: also while the node is being created, or the queue is being read.
 #[tokio::test]
-async fn curator_3_a_latch_that_is_closed_at_any_moment_leaves_nothing() {
+async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     let fixture = fixture("closed").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    proxy.delay(Direction::ToClient, SLOW);
+    proxy.delay(Direction::ToClient, REPLY_DELAY);
     // The drops come last: a dropped latch's node may appear, briefly, during the next case.
-    for (dropped, others_lead) in [(false, false), (false, true), (true, false), (true, true)] {
-        let leader = others_lead.then(|| latch(&watcher, &fixture, "leader"));
+    for (dropped, has_leader) in [(false, false), (false, true), (true, false), (true, true)] {
+        let leader = has_leader.then(|| start_latch(&watcher, &fixture, "leader"));
         if let Some(leader) = &leader {
-            until_position(leader, 0).await;
+            wait_position(leader, 0).await;
         }
         for sent in 0..6 {
-            let before = requests(&proxy);
-            let latch = latch(&client, &fixture, "");
+            let before = request_count(&proxy);
+            let latch = start_latch(&client, &fixture, "");
             // A latch that is leading or waiting sends no further requests.
-            let sends = eventually("the next request", WAIT_TIMEOUT, async || {
-                (requests(&proxy) >= before + sent).then_some(())
+            let wait_sent = eventually("the next request", WAIT_TIMEOUT, async || {
+                (request_count(&proxy) >= before + sent).then_some(())
             });
-            drop(tokio::time::timeout(SLOW * 5, sends).await);
+            drop(tokio::time::timeout(REPLY_DELAY * 5, wait_sent).await);
             if dropped {
                 drop(latch);
             } else {
                 with_timeout(latch.close()).await.unwrap();
                 let left = fixture.children(&watcher).await.len();
-                assert_eq!(left, usize::from(others_lead), "after {sent} requests");
+                assert_eq!(left, usize::from(has_leader), "after {sent} requests");
             }
             fixture
-                .wait_children(&watcher, usize::from(others_lead))
+                .wait_children(&watcher, usize::from(has_leader))
                 .await;
         }
         drop(leader);
@@ -88,23 +88,23 @@ async fn curator_3_a_latch_that_is_closed_at_any_moment_leaves_nothing() {
 
 /// CURATOR-358, CURATOR-394: the first of the list is gone when it is read.
 #[tokio::test]
-async fn curator_358_a_leader_that_goes_while_others_ask_for_it_is_passed_over() {
+async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     let fixture = fixture("asked").await;
     let client = fixture.client().await;
-    let (asks, proxy) = fixture.proxied(LONG_SESSION).await;
-    let observer = LeaderObserver::new(&asks, &fixture.path).unwrap();
-    let last = latch(&asks, &fixture, "last");
-    until_position(&last, 0).await;
+    let (observer_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let observer = LeaderObserver::new(&observer_client, &fixture.path).unwrap();
+    let last = start_latch(&observer_client, &fixture, "last");
+    wait_position(&last, 0).await;
     with_timeout(last.close()).await.unwrap();
-    let mut first = latch(&client, &fixture, "0");
-    until_position(&first, 0).await;
+    let mut first = start_latch(&client, &fixture, "0");
+    wait_position(&first, 0).await;
     for round in 1..10 {
-        let second = latch(&client, &fixture, &round.to_string());
-        until_position(&second, 1).await;
-        proxy.delay(Direction::ToClient, SLOW);
-        let before = lists(&proxy);
+        let second = start_latch(&client, &fixture, &round.to_string());
+        wait_position(&second, 1).await;
+        proxy.delay(Direction::ToClient, REPLY_DELAY);
+        let before = listing_count(&proxy);
         let (leader, ()) = tokio::join!(with_timeout(observer.leader()), async {
-            until_listed(&proxy, before).await;
+            wait_listing(&proxy, before).await;
             with_timeout(first.close()).await.unwrap();
         });
         proxy.heal();
@@ -118,20 +118,20 @@ async fn curator_358_a_leader_that_goes_while_others_ask_for_it_is_passed_over()
 
 /// The same if all are gone who were in the list.
 #[tokio::test]
-async fn a_leader_that_came_after_the_list_was_read_is_told() {
+async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let fixture = fixture("came-later").await;
     let client = fixture.client().await;
-    let (asks, proxy) = fixture.proxied(LONG_SESSION).await;
-    let observer = LeaderObserver::new(&asks, &fixture.path).unwrap();
-    let first = latch(&client, &fixture, "first");
-    until_position(&first, 0).await;
-    asks.sync(&fixture.path).await.unwrap();
+    let (observer_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let observer = LeaderObserver::new(&observer_client, &fixture.path).unwrap();
+    let first = start_latch(&client, &fixture, "first");
+    wait_position(&first, 0).await;
+    observer_client.sync(&fixture.path).await.unwrap();
     proxy.stall(Direction::ToClient, true);
-    let before = lists(&proxy);
+    let before = listing_count(&proxy);
     let (leader, _next) = tokio::join!(with_timeout(observer.leader()), async {
-        until_listed(&proxy, before).await;
-        let next = latch(&client, &fixture, "next");
-        until_position(&next, 1).await;
+        wait_listing(&proxy, before).await;
+        let next = start_latch(&client, &fixture, "next");
+        wait_position(&next, 1).await;
         with_timeout(first.close()).await.unwrap();
         // Another member may not know of it yet. What is read behind a sync does.
         let syncs = || {
@@ -139,7 +139,7 @@ async fn a_leader_that_came_after_the_list_was_read_is_told() {
             requests.filter(|op| *op == OpCode::SYNC).count()
         };
         let before = syncs();
-        let (synced, ()) = tokio::join!(asks.sync(&fixture.path), async {
+        let (synced, ()) = tokio::join!(observer_client.sync(&fixture.path), async {
             eventually("the sync is sent", WAIT_TIMEOUT, async || {
                 (syncs() > before).then_some(())
             })
@@ -155,14 +155,14 @@ async fn a_leader_that_came_after_the_list_was_read_is_told() {
 
 /// CURATOR-468, CURATOR-337: whoever leads can end at once, and the next one does not wait for the end of a session.
 #[tokio::test]
-async fn curator_468_to_end_while_leading_is_no_error() {
+async fn curator_468_closing_while_leading_succeeds() {
     let fixture = fixture("end").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     for _ in 0..10 {
-        let first = latch(&client, &fixture, "first");
-        until_position(&first, 0).await;
-        let second = latch(&other, &fixture, "second");
-        until_position(&second, 1).await;
+        let first = start_latch(&client, &fixture, "first");
+        wait_position(&first, 0).await;
+        let second = start_latch(&other, &fixture, "second");
+        wait_position(&second, 1).await;
         with_timeout(first.close()).await.unwrap();
         assert_eq!(fixture.children(&client).await.len(), 1);
         drop(with_timeout(second.leadership()).await.unwrap());
@@ -173,34 +173,34 @@ async fn curator_468_to_end_while_leading_is_no_error() {
 
 /// CURATOR-537: what fences a term is that of its own node, also when the latch has another one by then.
 #[tokio::test]
-async fn curator_537_a_term_keeps_its_token_when_the_latch_has_another_node() {
+async fn curator_537_old_term_keeps_its_token_after_latch_requeues() {
     let fixture = fixture("token").await;
     let client = fixture.client().await;
-    let latch = latch(&client, &fixture, "");
+    let latch = start_latch(&client, &fixture, "");
     let former = with_timeout(latch.leadership()).await.unwrap();
     let (path, token) = (former.path().as_str().to_owned(), former.fencing_token());
     client.delete(&path).await.unwrap();
     with_timeout(former.lost()).await;
-    let present = with_timeout(latch.leadership()).await.unwrap();
+    let current = with_timeout(latch.leadership()).await.unwrap();
     assert_eq!(
         (former.path().as_str(), former.fencing_token()),
         (&*path, token)
     );
-    assert!(present.fencing_token() > token && present.path() != former.path());
-    let refused = former.fenced_multi().commit().await.unwrap_err();
-    assert!(refused.error().is_no_node(), "{refused}");
-    present.fenced_multi().commit().await.unwrap();
+    assert!(current.fencing_token() > token && current.path() != former.path());
+    let failure = former.fenced_multi().commit().await.unwrap_err();
+    assert!(failure.error().is_no_node(), "{failure}");
+    current.fenced_multi().commit().await.unwrap();
 }
 
 /// R22: those who wait here go on waiting, and get their turn.
 #[tokio::test]
-async fn fs_r22_nodes_of_latches_that_somebody_writes_into_hold_nobody_up() {
+async fn fs_r22_writes_to_latch_nodes_do_not_stall_election() {
     let fixture = fixture("written").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = latch(&client, &fixture, "first");
-    until_position(&first, 0).await;
-    let second = latch(&other, &fixture, "second");
-    until_position(&second, 1).await;
+    let first = start_latch(&client, &fixture, "first");
+    wait_position(&first, 0).await;
+    let second = start_latch(&other, &fixture, "second");
+    wait_position(&second, 1).await;
     for _ in 0..3 {
         for name in fixture.children(&client).await {
             let node = format!("{}/{name}", fixture.path);
@@ -214,30 +214,32 @@ async fn fs_r22_nodes_of_latches_that_somebody_writes_into_hold_nobody_up() {
 
 /// R16, R17: an observer that was cut off tells who leads now, and not who led meanwhile.
 #[tokio::test]
-async fn fs_r16_a_leader_who_came_while_the_observer_was_cut_off_is_told() {
+async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     let fixture = fixture("cut-off").await;
     let client = fixture.client().await;
-    let (asks, proxy) = fixture.proxied(LONG_SESSION).await;
-    let mut leaders = LeaderObserver::new(&asks, &fixture.path).unwrap().changes();
+    let (observer_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mut leaders = LeaderObserver::new(&observer_client, &fixture.path)
+        .unwrap()
+        .changes();
     let mut next = async || {
         let leader = with_timeout(leaders.next()).await.unwrap().unwrap();
         leader.map(|leader| leader.id().into_owned())
     };
     assert_eq!(next().await, None);
-    let mut leader = latch(&client, &fixture, "0");
+    let mut leader = start_latch(&client, &fixture, "0");
     assert_eq!(next().await.as_deref(), Some("0"));
     for (number, kill_session) in [(1, false), (2, true), (3, false)] {
         proxy.refuse(true);
         proxy.disconnect_all();
-        wait_state(&asks, |state| !state.is_connected()).await;
+        wait_state(&observer_client, |state| !state.is_connected()).await;
         with_timeout(leader.close()).await.unwrap();
-        let meanwhile = latch(&client, &fixture, "meanwhile");
-        until_position(&meanwhile, 0).await;
-        leader = latch(&client, &fixture, &number.to_string());
-        until_position(&leader, 1).await;
-        with_timeout(meanwhile.close()).await.unwrap();
+        let interim = start_latch(&client, &fixture, "meanwhile");
+        wait_position(&interim, 0).await;
+        leader = start_latch(&client, &fixture, &number.to_string());
+        wait_position(&leader, 1).await;
+        with_timeout(interim.close()).await.unwrap();
         if kill_session {
-            fixture.kill_session(&asks).await;
+            fixture.kill_session(&observer_client).await;
         }
         proxy.refuse(false);
         assert_eq!(next().await, Some(number.to_string()));
@@ -247,34 +249,38 @@ async fn fs_r16_a_leader_who_came_while_the_observer_was_cut_off_is_told() {
 }
 
 /// Work that says which term it is in, and goes on until it is told to end with a number.
-type Work = (GuardWatcher, oneshot::Sender<u32>);
+type WorkHandle = (GuardWatcher, oneshot::Sender<u32>);
 
 /// What a run of a selector ends with.
-type Ended = Result<Result<u32, ()>, zk_recipes::Error>;
+type RunResult = Result<Result<u32, ()>, zk_recipes::Error>;
 
 /// Runs a selector on a task; what it works at comes from the channel.
-fn run(selector: &LeaderSelector) -> (JoinHandle<Ended>, mpsc::UnboundedReceiver<Work>) {
-    let (terms, works) = mpsc::unbounded_channel();
+fn spawn_selector(
+    selector: &LeaderSelector,
+) -> (JoinHandle<RunResult>, mpsc::UnboundedReceiver<WorkHandle>) {
+    let (handles_tx, handles) = mpsc::unbounded_channel();
     let selector = selector.clone();
     let running = tokio::spawn(async move {
         let work = |term| {
-            let (ends, ended) = oneshot::channel();
-            terms.send((term, ends)).expect("the test goes on");
-            async move { ended.await.map_err(drop) }
+            let (finish_tx, finish_rx) = oneshot::channel();
+            handles_tx
+                .send((term, finish_tx))
+                .expect("the test goes on");
+            async move { finish_rx.await.map_err(drop) }
         };
         selector.run(work).await
     });
-    (running, works)
+    (running, handles)
 }
 
 /// R2: a lost connection is doubt, and the work goes on.
 #[tokio::test]
-async fn fs_r2_work_goes_on_through_lost_connections() {
+async fn fs_r2_selector_work_survives_connection_loss() {
     let fixture = fixture("work").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let selector = LeaderSelector::new(&client, &fixture.path).unwrap();
-    let (running, mut works) = run(&selector);
-    let (term, ends) = with_timeout(works.recv()).await.unwrap();
+    let (running, mut handles) = spawn_selector(&selector);
+    let (term, finish_tx) = with_timeout(handles.recv()).await.unwrap();
     let token = term.fencing_token();
     for _ in 0..5 {
         proxy.refuse(true);
@@ -286,35 +292,35 @@ async fn fs_r2_work_goes_on_through_lost_connections() {
         with_timeout(async { while states.next().await != Some(LeaderState::Leading(token)) {} })
             .await;
     }
-    ends.send(7).expect("the work was not dropped");
+    finish_tx.send(7).expect("the work was not dropped");
     assert_eq!(with_timeout(running).await.unwrap().unwrap(), Ok(7));
     fixture.wait_clean(&client).await;
 }
 
 /// R4: the end of the session ends the term. Whether another one follows is the user's choice.
 #[tokio::test]
-async fn fs_r4_the_end_of_the_session_ends_the_work() {
+async fn fs_r4_session_expiry_cancels_selector_work() {
     let fixture = fixture("session").await;
     let client = fixture.client().await;
     let once = LeaderSelector::new(&client, &fixture.path).unwrap();
-    let (running, mut works) = run(&once);
-    let (first, ends) = with_timeout(works.recv()).await.unwrap();
+    let (running, mut handles) = spawn_selector(&once);
+    let (first, finish_tx) = with_timeout(handles.recv()).await.unwrap();
     fixture.kill_session(&client).await;
     let lost = with_timeout(running).await.unwrap().unwrap_err();
     assert!(lost.is_lost(), "{lost}");
-    assert!(ends.is_closed(), "the work was dropped");
+    assert!(finish_tx.is_closed(), "the work was dropped");
 
-    let again = LeaderSelector::builder(&client, &fixture.path).auto_requeue();
-    let (running, mut works) = run(&again.build().unwrap());
-    let (mut last, mut endless) = (first, Vec::new());
+    let requeuing = LeaderSelector::builder(&client, &fixture.path).auto_requeue();
+    let (running, mut handles) = spawn_selector(&requeuing.build().unwrap());
+    let (mut last, mut senders) = (first, Vec::new());
     for _ in 0..3 {
-        let (term, ends) = with_timeout(works.recv()).await.unwrap();
+        let (term, finish_tx) = with_timeout(handles.recv()).await.unwrap();
         assert!(term.fencing_token() > last.fencing_token());
         assert_ne!(term.session_id(), last.session_id());
         last = term;
         fixture.kill_session(&client).await;
         with_timeout(last.ended()).await;
-        endless.push(ends);
+        senders.push(finish_tx);
     }
     running.abort();
     fixture.wait_clean(&client).await;
@@ -322,17 +328,17 @@ async fn fs_r4_the_end_of_the_session_ends_the_work() {
 
 /// R4: the work is done, and the session ends while the leadership is given back.
 #[tokio::test]
-async fn fs_r4_a_session_that_ends_after_the_work_does_not_undo_it() {
+async fn fs_r4_session_expiry_during_release_keeps_work_result() {
     let fixture = fixture("done").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let selector = LeaderSelector::new(&client, &fixture.path).unwrap();
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-        let (running, mut works) = run(&selector);
-        let (_, ends) = with_timeout(works.recv()).await.unwrap();
-        proxy.disconnect_at_request(OpCode::DELETE, 1, reach);
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        let (running, mut handles) = spawn_selector(&selector);
+        let (_, finish_tx) = with_timeout(handles.recv()).await.unwrap();
+        proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         proxy.refuse(true);
-        ends.send(7).unwrap();
+        finish_tx.send(7).unwrap();
         wait_state(&client, |state| !state.is_connected()).await;
         fixture.kill_session(&client).await;
         proxy.refuse(false);

@@ -21,13 +21,13 @@ fn selector(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderSelecto
     builder.build().unwrap()
 }
 
-fn again_and_again(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
+fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();
     builder.build().unwrap()
 }
 
 /// Work that sends its term, and goes on until it is dropped.
-fn endless(
+fn endless_work(
     terms: &mpsc::UnboundedSender<GuardWatcher>,
 ) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
 {
@@ -42,26 +42,26 @@ fn endless(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn selectors_take_turns_and_never_work_side_by_side() {
+async fn selectors_take_turns_and_never_run_concurrently() {
     const TERMS: usize = 15;
     let fixture = RecipeFixture::new("selector-turns").await;
-    let at_work = Arc::new(AtomicUsize::new(0));
+    let active = Arc::new(AtomicUsize::new(0));
     let mut running = Vec::new();
     for _ in 0..5 {
-        let selector = again_and_again(&fixture.client().await, &fixture);
-        let at_work = Arc::clone(&at_work);
+        let selector = requeuing_selector(&fixture.client().await, &fixture);
+        let active = Arc::clone(&active);
         running.push(tokio::spawn(async move {
             let (mut terms, mut last) = (0, None);
             let done = selector.run(|term| {
                 terms += 1;
                 assert!(last < Some(term.fencing_token()));
                 last = Some(term.fencing_token());
-                let (at_work, enough) = (Arc::clone(&at_work), terms == TERMS);
+                let (active, is_last_term) = (Arc::clone(&active), terms == TERMS);
                 async move {
-                    assert_eq!(at_work.fetch_add(1, Ordering::SeqCst), 0, "two lead");
+                    assert_eq!(active.fetch_add(1, Ordering::SeqCst), 0, "two lead");
                     tokio::task::yield_now().await;
-                    at_work.fetch_sub(1, Ordering::SeqCst);
-                    if enough { Err("enough") } else { Ok(()) }
+                    active.fetch_sub(1, Ordering::SeqCst);
+                    if is_last_term { Err("enough") } else { Ok(()) }
                 }
             });
             assert_eq!(done.await.unwrap(), Err("enough"));
@@ -76,14 +76,14 @@ async fn selectors_take_turns_and_never_work_side_by_side() {
 
 /// CURATOR-518, CURATOR-671: an interrupt ends one term, however often it is asked for.
 #[tokio::test]
-async fn curator_518_an_interrupt_ends_one_term() {
+async fn curator_518_interrupt_ends_only_current_term() {
     let fixture = RecipeFixture::new("selector-interrupt").await;
     let client = fixture.client().await;
-    let selector = again_and_again(&client, &fixture);
+    let selector = requeuing_selector(&client, &fixture);
     assert!(!selector.interrupt_leadership() && !selector.requeue());
     let (sender, mut terms) = mpsc::unbounded_channel();
     let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless(&sender));
+        let (selector, work) = (selector.clone(), endless_work(&sender));
         async move { selector.run(work).await }
     });
     let mut last = None;
@@ -99,7 +99,7 @@ async fn curator_518_an_interrupt_ends_one_term() {
     fixture.wait_clean(&client).await;
 
     let once = self::selector(&client, &fixture, "once");
-    let run = once.run(endless(&sender));
+    let run = once.run(endless_work(&sender));
     let interrupt = async {
         with_timeout(terms.recv()).await.unwrap();
         // Once more after this one.
@@ -108,20 +108,20 @@ async fn curator_518_an_interrupt_ends_one_term() {
         with_timeout(terms.recv()).await.unwrap();
         assert!(once.interrupt_leadership());
     };
-    let (ended, ()) = tokio::join!(with_timeout(run), interrupt);
-    let ended = ended.unwrap_err();
-    assert!(matches!(ended.kind(), ErrorKind::Interrupted), "{ended}");
+    let (result, ()) = tokio::join!(with_timeout(run), interrupt);
+    let error = result.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Interrupted), "{error}");
     fixture.wait_clean(&client).await;
 }
 
 /// Another term that was asked for in a run that was dropped is not part of the next run.
 #[tokio::test]
-async fn a_term_that_was_asked_for_ends_with_its_run() {
+async fn requeue_request_does_not_outlive_cancelled_run() {
     let fixture = RecipeFixture::new("selector-asked").await;
     let selector = selector(&fixture.client().await, &fixture, "one");
     let (sender, mut terms) = mpsc::unbounded_channel();
     let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless(&sender));
+        let (selector, work) = (selector.clone(), endless_work(&sender));
         async move { selector.run(work).await }
     });
     with_timeout(terms.recv()).await.unwrap();
@@ -139,25 +139,25 @@ async fn a_term_that_was_asked_for_ends_with_its_run() {
 
 /// Only the first term has to come in time, and whoever does not get it is not in the way of others.
 #[tokio::test]
-async fn a_run_with_a_limit_does_no_work_if_others_lead_for_longer() {
+async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let fixture = RecipeFixture::new("selector-limit").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let leader = selector(&other, &fixture, "leader");
     let (sender, mut terms) = mpsc::unbounded_channel();
     let leading = tokio::spawn({
-        let (leader, work) = (leader.clone(), endless(&sender));
+        let (leader, work) = (leader.clone(), endless_work(&sender));
         async move { leader.run(work).await }
     });
     with_timeout(terms.recv()).await.unwrap();
 
-    let late = again_and_again(&client, &fixture);
-    let limits = [0, 30].map(Duration::from_millis);
+    let late = requeuing_selector(&client, &fixture);
+    let timeouts = [0, 30].map(Duration::from_millis);
     // The second one is the instance that leads.
     for selector in [&late, &leader] {
-        for limit in limits {
+        for timeout in timeouts {
             let never = |_| async { panic!("two lead") };
-            let ran = with_timeout(selector.run_timeout::<(), (), _>(limit, never)).await;
-            assert_eq!(ran.unwrap(), None);
+            let result = with_timeout(selector.run_timeout::<(), (), _>(timeout, never)).await;
+            assert_eq!(result.unwrap(), None);
             assert_eq!(fixture.children(&client).await.len(), 1);
         }
     }
@@ -166,7 +166,7 @@ async fn a_run_with_a_limit_does_no_work_if_others_lead_for_longer() {
     leading.abort();
     fixture.wait_clean(&client).await;
 
-    let (next, terms, leads) = (
+    let (next, terms, is_leading) = (
         selector(&other, &fixture, "next"),
         AtomicUsize::new(0),
         Notify::new(),
@@ -175,37 +175,37 @@ async fn a_run_with_a_limit_does_no_work_if_others_lead_for_longer() {
         if terms.fetch_add(1, Ordering::SeqCst) == 1 {
             return Err("enough");
         }
-        leads.notify_one();
+        is_leading.notify_one();
         fixture.wait_children(&client, 2).await;
         Ok(())
     });
     let between = async {
-        leads.notified().await;
-        let until_waited_for = next.run(async |_| {
+        is_leading.notified().await;
+        let run_next = next.run(async |_| {
             eventually("the first one waits", WAIT_TIMEOUT, async || {
                 (late.position().await.unwrap() == Some(1)).then_some(())
             })
             .await;
             Ok::<_, ()>(())
         });
-        until_waited_for.await
+        run_next.await
     };
-    let (ran, between) = with_timeout(async { tokio::join!(two_terms, between) }).await;
-    assert_eq!(ran.unwrap(), Some(Err("enough")));
+    let (result, between) = with_timeout(async { tokio::join!(two_terms, between) }).await;
+    assert_eq!(result.unwrap(), Some(Err("enough")));
     assert_eq!(between.unwrap(), Ok(()));
 }
 
 #[tokio::test]
-async fn a_run_with_a_limit_that_is_dropped_at_any_await_point_leaves_nothing() {
+async fn cancelled_run_timeout_leaks_nothing() {
     let fixture = RecipeFixture::new("selector-limit-cancel").await;
     let (client, watcher) = (fixture.client().await, fixture.client().await);
     let selector = selector(&client, &fixture, "one");
     for polls in 1.. {
         let run = selector.run_timeout(Duration::ZERO, async |_| Ok::<_, ()>(()));
-        let ran = with_timeout(drop_after(run, polls)).await;
+        let result = with_timeout(drop_after(run, polls)).await;
         fixture.wait_clean(&watcher).await;
-        if let Some(ran) = ran {
-            assert_eq!(ran.unwrap(), Some(Ok(())));
+        if let Some(result) = result {
+            assert_eq!(result.unwrap(), Some(Ok(())));
             assert!(polls > 1, "nothing was swept");
             break;
         }
@@ -214,10 +214,10 @@ async fn a_run_with_a_limit_that_is_dropped_at_any_await_point_leaves_nothing() 
 
 /// R9: whatever comes of the work, the next one leads.
 #[tokio::test]
-async fn fs_r9_work_that_fails_or_panics_gives_the_leadership_back() {
+async fn fs_r9_failing_or_panicking_work_releases_leadership() {
     let fixture = RecipeFixture::new("selector-panic").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = again_and_again(&client, &fixture);
+    let first = requeuing_selector(&client, &fixture);
     let failed = with_timeout(first.run(async |_| Err::<(), _>("no disk"))).await;
     assert_eq!(failed.unwrap(), Err("no disk"));
     assert_eq!(fixture.children(&client).await.len(), 0);
@@ -237,16 +237,16 @@ async fn fs_r9_work_that_fails_or_panics_gives_the_leadership_back() {
 
 /// CURATOR-171: an operator ends a term by deleting the leader's node. The work is dropped, and the reason told.
 #[tokio::test]
-async fn work_of_a_selector_whose_node_is_deleted_is_dropped() {
+async fn deleting_leader_node_cancels_work() {
     let fixture = RecipeFixture::new("selector-deleted").await;
     let (client, operator) = (fixture.client().await, fixture.client().await);
-    let selector = again_and_again(&client, &fixture);
+    let selector = requeuing_selector(&client, &fixture);
     let mut states = selector.state_changes();
     assert_eq!(states.next().await, Some(LeaderState::Closed));
     let mut states = selector.state_changes();
     let (sender, mut terms) = mpsc::unbounded_channel();
     let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless(&sender));
+        let (selector, work) = (selector.clone(), endless_work(&sender));
         async move { selector.run(work).await }
     });
     let first = with_timeout(terms.recv()).await.unwrap();
@@ -276,28 +276,28 @@ async fn work_of_a_selector_whose_node_is_deleted_is_dropped() {
     }));
     let stopped = stopped.await.unwrap_err();
     assert!(
-        matches!(stopped.kind(), ErrorKind::Lost(why) if *why == loss),
+        matches!(stopped.kind(), ErrorKind::Lost(reason) if *reason == loss),
         "{stopped}"
     );
 }
 
 /// C-460: in a partition the work is dropped before that of the next leader begins, and the first one queues again.
 #[tokio::test]
-async fn work_in_a_partition_is_dropped_before_the_next_one_leads() {
+async fn partition_cancels_work_before_successor_leads() {
     let fixture = RecipeFixture::new("selector-partition").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
     let (sender, mut terms) = mpsc::unbounded_channel();
-    let at_work = Arc::new(());
-    let mut work = endless(&sender);
-    let present = Arc::clone(&at_work);
+    let work_marker = Arc::new(());
+    let mut work = endless_work(&sender);
+    let marker = Arc::clone(&work_marker);
     let running = tokio::spawn({
-        let selector = again_and_again(&client, &fixture);
+        let selector = requeuing_selector(&client, &fixture);
         async move {
             let work = |term| {
-                let (present, work) = (Arc::clone(&present), work(term));
+                let (marker, work) = (Arc::clone(&marker), work(term));
                 async move {
-                    let _present = present;
+                    let _marker = marker;
                     work.await
                 }
             };
@@ -306,12 +306,12 @@ async fn work_in_a_partition_is_dropped_before_the_next_one_leads() {
     });
     let first = with_timeout(terms.recv()).await.unwrap();
     // One here, one in the closure, one in the work.
-    assert_eq!(Arc::strong_count(&at_work), 3);
+    assert_eq!(Arc::strong_count(&work_marker), 3);
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     let second = selector(&other, &fixture, "second");
     let token = with_timeout(second.run(async |term| {
-        assert_eq!(Arc::strong_count(&at_work), 2, "two at work");
+        assert_eq!(Arc::strong_count(&work_marker), 2, "two at work");
         Ok::<_, ()>(term.fencing_token())
     }));
     let token = token.await.unwrap().unwrap();
@@ -325,17 +325,17 @@ async fn work_in_a_partition_is_dropped_before_the_next_one_leads() {
 }
 
 #[tokio::test]
-async fn a_selector_and_a_latch_on_one_path_are_told_apart() {
+async fn selector_on_latch_path_fails_with_recipe_conflict() {
     let fixture = RecipeFixture::new("selector-latch").await;
     let client = fixture.client().await;
     let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
     drop(with_timeout(latch.leadership()).await.unwrap());
     let selector = selector(&client, &fixture, "late");
-    let refused = with_timeout(selector.run(async |_| Ok::<_, ()>(()))).await;
-    let refused = refused.unwrap_err();
+    let result = with_timeout(selector.run(async |_| Ok::<_, ()>(()))).await;
+    let error = result.unwrap_err();
     assert!(
-        matches!(refused.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
-        "{refused}"
+        matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
+        "{error}"
     );
     assert!(latch.is_leading());
     with_timeout(latch.close()).await.unwrap();
@@ -344,7 +344,7 @@ async fn a_selector_and_a_latch_on_one_path_are_told_apart() {
 
 /// An observer is told what the leader's node holds, and what somebody writes into it later.
 #[tokio::test]
-async fn a_leader_is_followed_with_its_data() {
+async fn observer_reports_changes_to_leader_data() {
     let fixture = RecipeFixture::new("selector-data").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let mut leaders = LeaderObserver::new(&other, &fixture.path)
@@ -375,7 +375,7 @@ async fn a_leader_is_followed_with_its_data() {
 
 /// Who takes no part sees each leader, through lost connections and sessions, and leaves no watch.
 #[tokio::test]
-async fn leaders_are_followed_without_taking_part() {
+async fn observer_tracks_leaders_without_participating() {
     let fixture = RecipeFixture::new("selector-observer").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let observer = LeaderObserver::new(&other, &fixture.path).unwrap();
@@ -397,9 +397,9 @@ async fn leaders_are_followed_without_taking_part() {
         (second.position().await.unwrap() == Some(1)).then_some(())
     })
     .await;
-    let nothing = tokio::time::timeout(Duration::from_millis(50), leaders.next());
+    let no_change = tokio::time::timeout(Duration::from_millis(50), leaders.next());
     assert!(
-        nothing.await.is_err(),
+        no_change.await.is_err(),
         "the queue grew, and the leader is the same"
     );
     fixture.kill_session(&other).await;
@@ -410,8 +410,8 @@ async fn leaders_are_followed_without_taking_part() {
         .unwrap()
         .unwrap();
     assert_eq!(leader.id(), "second");
-    let asked = observer.leader().await.unwrap().unwrap();
-    assert_eq!(asked.path, leader.path);
+    let queried = observer.leader().await.unwrap().unwrap();
+    assert_eq!(queried.path, leader.path);
     with_timeout(second.close()).await.unwrap();
     assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
     drop(leaders);
@@ -430,18 +430,18 @@ async fn leaders_are_followed_without_taking_part() {
 
 /// Curator queues again after an error of the work.
 #[tokio::test]
-async fn a_selector_that_does_not_queue_again_after_an_error_says_so() {
+async fn auto_requeue_selector_warns_when_work_error_stops_it() {
     let (log, _guard) = LogCapture::start(Level::WARN);
     let fixture = RecipeFixture::new("selector-error").await;
     let client = fixture.client().await;
     let warnings = || log.lines_with("does not queue again").len();
-    for (again, expected) in [(false, 0), (true, 1)] {
+    for (auto_requeue, expected) in [(false, 0), (true, 1)] {
         let mut selector = LeaderSelector::builder(&client, &fixture.path);
-        if again {
+        if auto_requeue {
             selector = selector.auto_requeue();
         }
         let selector = selector.build().unwrap();
-        let ended = with_timeout(selector.run(async |_| Err::<(), _>("broken"))).await;
-        assert_eq!((ended.unwrap(), warnings()), (Err("broken"), expected));
+        let result = with_timeout(selector.run(async |_| Err::<(), _>("broken"))).await;
+        assert_eq!((result.unwrap(), warnings()), (Err("broken"), expected));
     }
 }

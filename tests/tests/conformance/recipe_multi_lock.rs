@@ -19,20 +19,20 @@ fn mutex(fixture: &RecipeFixture, client: &Client, name: &str) -> InterProcessMu
 }
 
 #[tokio::test]
-async fn locks_of_all_kinds_are_held_together() {
+async fn mutex_read_lock_and_semaphore_are_acquired_together() {
     let fixture = fixture("kinds").await;
     let client = fixture.client().await;
     let mutex = mutex(&fixture, &client, "mutex");
-    let both = InterProcessReadWriteLock::new(&client, format!("{}/rw", fixture.path)).unwrap();
-    let leases =
+    let rw_lock = InterProcessReadWriteLock::new(&client, format!("{}/rw", fixture.path)).unwrap();
+    let semaphore =
         InterProcessSemaphoreV2::new(&client, format!("{}/leases", fixture.path), 1).unwrap();
-    let all = InterProcessMultiLock::builder()
+    let multi_lock = InterProcessMultiLock::builder()
         .lock(&mutex)
-        .lock(both.read_lock())
-        .lock(&leases)
+        .lock(rw_lock.read_lock())
+        .lock(&semaphore)
         .build()
         .unwrap();
-    let guard = with_timeout(all.acquire()).await.unwrap();
+    let guard = with_timeout(multi_lock.acquire()).await.unwrap();
     guard.verify().await.unwrap();
     guard.fenced_multi().commit().await.unwrap();
     // Each lock has its own token, as whoever takes that lock alone would get it.
@@ -42,13 +42,15 @@ async fn locks_of_all_kinds_are_held_together() {
     let holder = &mutex.participants().await.unwrap()[0];
     assert_eq!(holder.fencing_token, tokens[0]);
     assert!(mutex.try_acquire().await.unwrap().is_none());
-    assert!(both.write_lock().try_acquire().await.unwrap().is_none());
-    assert!(both.read_lock().try_acquire().await.unwrap().is_some());
-    assert!(leases.try_acquire().await.unwrap().is_none());
+    assert!(rw_lock.write_lock().try_acquire().await.unwrap().is_none());
+    assert!(rw_lock.read_lock().try_acquire().await.unwrap().is_some());
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
     // One that is not free: the others are free again when that is said.
-    let lease_alone = InterProcessMultiLock::builder().lock(&leases).lock(&mutex);
+    let contender = InterProcessMultiLock::builder()
+        .lock(&semaphore)
+        .lock(&mutex);
     assert!(
-        lease_alone
+        contender
             .build()
             .unwrap()
             .try_acquire()
@@ -57,31 +59,31 @@ async fn locks_of_all_kinds_are_held_together() {
             .is_none()
     );
     guard.release().await.unwrap();
-    let lease = with_timeout(leases.try_acquire())
+    let lease = with_timeout(semaphore.try_acquire())
         .await
         .unwrap()
         .expect("free");
-    let waited = all.acquire_timeout(Duration::from_millis(50));
+    let waited = multi_lock.acquire_timeout(Duration::from_millis(50));
     assert!(with_timeout(waited).await.unwrap().is_none());
     assert!(mutex.try_acquire().await.unwrap().is_some());
     lease.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn locks_that_do_not_go_together_are_refused() {
+async fn empty_duplicate_or_cross_namespace_locks_are_rejected() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let lock = mutex(&fixture, &client, "a");
     let view = client.with_namespace(&fixture.path).unwrap();
-    let elsewhere = InterProcessMutex::new(&view, "/b").unwrap();
-    for refused in [
+    let namespaced = InterProcessMutex::new(&view, "/b").unwrap();
+    for builder in [
         InterProcessMultiLock::builder(),
         InterProcessMultiLock::builder().lock(&lock).lock(&lock),
         InterProcessMultiLock::builder()
             .lock(&lock)
-            .lock(&elsewhere),
+            .lock(&namespaced),
     ] {
-        let error = refused.build().unwrap_err();
+        let error = builder.build().unwrap_err();
         assert!(
             matches!(error.kind(), ErrorKind::InvalidArgument(_)),
             "{error}"
@@ -91,12 +93,12 @@ async fn locks_that_do_not_go_together_are_refused() {
 
 /// The first lock is lost while the second is waited for: both are acquired again, the first one first.
 #[tokio::test]
-async fn a_lock_that_is_lost_meanwhile_is_acquired_again() {
+async fn lock_lost_during_acquire_is_reacquired() {
     let fixture = fixture("lost").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
-    let in_the_way = with_timeout(mutex(&fixture, &other, "second").acquire())
+    let blocker = with_timeout(mutex(&fixture, &other, "second").acquire())
         .await
         .unwrap();
     let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
@@ -115,7 +117,7 @@ async fn a_lock_that_is_lost_meanwhile_is_acquired_again() {
     })
     .await;
     assert!(!acquiring.is_finished());
-    in_the_way.release().await.unwrap();
+    blocker.release().await.unwrap();
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
@@ -124,11 +126,11 @@ async fn a_lock_that_is_lost_meanwhile_is_acquired_again() {
 
 /// The connection is gone when the time is up, and what was acquired cannot be given back now.
 #[tokio::test]
-async fn the_time_ends_without_a_connection_too() {
+async fn acquire_times_out_while_disconnected() {
     let fixture = fixture("time").await;
     let (client, proxy) = fixture.proxied(Duration::from_secs(120)).await;
     let other = fixture.client().await;
-    let in_the_way = with_timeout(mutex(&fixture, &other, "second").acquire())
+    let blocker = with_timeout(mutex(&fixture, &other, "second").acquire())
         .await
         .unwrap();
     let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
@@ -144,7 +146,7 @@ async fn the_time_ends_without_a_connection_too() {
     proxy.disconnect_all();
     assert!(with_timeout(acquiring).await.unwrap().unwrap().is_none());
     proxy.heal();
-    in_the_way.release().await.unwrap();
+    blocker.release().await.unwrap();
     for name in ["first", "second"] {
         let lock = mutex(&fixture, &other, name);
         with_timeout(lock.acquire())

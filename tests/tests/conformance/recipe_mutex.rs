@@ -15,7 +15,7 @@ use zk_recipes::{
 };
 
 /// Starts an acquire on a task and waits until its node is in the queue.
-async fn queued(
+async fn spawn_waiter(
     fixture: &RecipeFixture,
     watcher: &Client,
     mutex: &InterProcessMutex,
@@ -28,7 +28,7 @@ async fn queued(
 }
 
 #[tokio::test]
-async fn nodes_are_those_of_curator() {
+async fn lock_node_matches_curator_format() {
     let fixture = RecipeFixture::new("wire").await;
     let client = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -72,7 +72,7 @@ async fn netflix_29_parents_are_containers() {
 }
 
 #[tokio::test]
-async fn a_guard_is_re_entered_and_the_last_one_lets_go() {
+async fn reenter_keeps_lock_until_last_guard_is_released() {
     let fixture = RecipeFixture::new("reenter").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -95,33 +95,33 @@ async fn a_guard_is_re_entered_and_the_last_one_lets_go() {
 }
 
 #[tokio::test]
-async fn an_owner_re_enters_one_instance_only() {
+async fn owner_reentrancy_is_per_mutex_instance() {
     let fixture = RecipeFixture::new("owner").await;
     let client = fixture.client().await;
     let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
-    let (owner, stranger) = (Owner::new(), Owner::new());
+    let (owner, other_owner) = (Owner::new(), Owner::new());
     assert!(!mutex.is_held_by(&owner));
     let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
     let again = with_timeout(mutex.clone().acquire_as(&owner.clone()))
         .await
         .unwrap();
     assert_eq!(guard.path(), again.path());
-    assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&stranger));
+    assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&other_owner));
     assert!(!other_instance.is_held_by(&owner));
 
-    let mut strange = Box::pin(mutex.acquire_as(&stranger));
-    let mut elsewhere = Box::pin(other_instance.acquire_as(&owner));
-    for waiting in [&mut strange, &mut elsewhere] {
+    let mut by_other_owner = Box::pin(mutex.acquire_as(&other_owner));
+    let mut on_other_instance = Box::pin(other_instance.acquire_as(&owner));
+    for waiting in [&mut by_other_owner, &mut on_other_instance] {
         let wait = tokio::time::timeout(Duration::from_millis(50), waiting);
         assert!(wait.await.is_err());
     }
     drop(guard);
-    assert!(is_pending(strange.as_mut()).await && mutex.is_held_by(&owner));
+    assert!(is_pending(by_other_owner.as_mut()).await && mutex.is_held_by(&owner));
     again.release().await.unwrap();
     assert!(!mutex.is_held_by(&owner));
-    let strange = with_timeout(strange).await.unwrap();
-    strange.release().await.unwrap();
-    with_timeout(elsewhere)
+    let by_other_owner = with_timeout(by_other_owner).await.unwrap();
+    by_other_owner.release().await.unwrap();
+    with_timeout(on_other_instance)
         .await
         .unwrap()
         .release()
@@ -131,7 +131,7 @@ async fn an_owner_re_enters_one_instance_only() {
 }
 
 #[tokio::test]
-async fn two_tasks_of_one_owner_do_not_queue_behind_each_other() {
+async fn concurrent_acquires_by_same_owner_share_one_node() {
     let fixture = RecipeFixture::new("owner-tasks").await;
     let client = fixture.client().await;
     let mutex = fixture.mutex(&client);
@@ -149,7 +149,7 @@ async fn two_tasks_of_one_owner_do_not_queue_behind_each_other() {
 }
 
 #[tokio::test]
-async fn an_immediate_attempt_does_not_queue_and_does_not_write_in_vain() {
+async fn try_acquire_on_held_lock_sends_no_writes() {
     let fixture = RecipeFixture::new("try").await;
     let client = fixture.client().await;
     let (other, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
@@ -159,11 +159,11 @@ async fn an_immediate_attempt_does_not_queue_and_does_not_write_in_vain() {
     other.sync(&fixture.path).await.unwrap();
     let before = proxy.requests().len();
     assert!(fixture.mutex(&other).try_acquire().await.unwrap().is_none());
-    let made = proxy.requests().split_off(before);
+    let sent = proxy.requests().split_off(before);
     assert!(
-        made.iter()
+        sent.iter()
             .all(|op| [OpCode::GET_CHILDREN2, OpCode::PING].contains(op)),
-        "{made:?}"
+        "{sent:?}"
     );
     guard.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
@@ -175,7 +175,7 @@ async fn an_immediate_attempt_does_not_queue_and_does_not_write_in_vain() {
 
 /// CURATOR-43, Netflix 281.
 #[tokio::test]
-async fn curator_43_a_stray_child_neither_blocks_nor_lets_two_in() {
+async fn curator_43_stray_child_neither_blocks_nor_breaks_exclusion() {
     let fixture = RecipeFixture::new("stray").await;
     let client = fixture.client().await;
     for stray in ["0", "README", "lock-", "zzz", "batch-0000000000"] {
@@ -201,7 +201,7 @@ async fn curator_43_a_stray_child_neither_blocks_nor_lets_two_in() {
 
 /// kazoo's names are waited for where that is asked for.
 #[tokio::test]
-async fn other_libraries_names_are_respected_on_request() {
+async fn extra_lock_name_makes_mutex_wait_for_kazoo_node() {
     let fixture = RecipeFixture::new("respect").await;
     let client = fixture.client().await;
     let kazoo = client
@@ -234,14 +234,14 @@ async fn other_libraries_names_are_respected_on_request() {
 
 /// CURATOR-211: an own node that is not in the list is no grant.
 #[tokio::test]
-async fn curator_211_a_waiter_whose_node_is_deleted_queues_again() {
+async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
     let fixture = RecipeFixture::new("vanish").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
         .await
         .unwrap();
-    let waiter = queued(&fixture, &client, &fixture.mutex(&other)).await;
+    let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other)).await;
     let first = participant_paths(&fixture.mutex(&client))
         .await
         .pop()
@@ -253,21 +253,21 @@ async fn curator_211_a_waiter_whose_node_is_deleted_queues_again() {
     // A change of the own data does not end the watch over the own node.
     Revoker::attempt_revoke(&client, &first).await.unwrap();
     client.delete(&first).await.unwrap();
-    let again = eventually("another node", WAIT_TIMEOUT, async || {
+    let new_node = eventually("another node", WAIT_TIMEOUT, async || {
         let queue = participant_paths(&fixture.mutex(&client)).await;
         queue.get(1).cloned()
     })
     .await;
-    assert_ne!(again, first);
+    assert_ne!(new_node, first);
     assert!(!waiter.is_finished() && guard.is_held());
     guard.release().await.unwrap();
     let guard = with_timeout(waiter).await.unwrap().unwrap();
-    assert_eq!(guard.path(), again.as_path());
+    assert_eq!(guard.path(), new_node.as_path());
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_deleted_behind_its_holder_is_a_loss() {
+async fn deleting_holder_node_loses_lock_and_cancels_work() {
     let fixture = RecipeFixture::new("stolen").await;
     let client = fixture.client().await;
     let mutex = fixture.mutex(&client);
@@ -303,7 +303,7 @@ async fn a_node_deleted_behind_its_holder_is_a_loss() {
 }
 
 #[tokio::test]
-async fn writes_behind_a_fence_are_refused_after_the_loss() {
+async fn fenced_write_fails_after_lock_is_lost() {
     let fixture = RecipeFixture::new("fence").await;
     let client = fixture.client().await;
     let register = format!("{}-register", fixture.path);
@@ -317,16 +317,16 @@ async fn writes_behind_a_fence_are_refused_after_the_loss() {
     client.delete(guard.path()).await.unwrap();
     let mut multi = guard.fenced_multi();
     multi.set_data(&register, "2");
-    let refused = multi.commit().await.unwrap_err();
+    let error = multi.commit().await.unwrap_err();
     assert_eq!(
-        (refused.code(), refused.failed_index()),
+        (error.code(), error.failed_index()),
         (Some(ErrorCode::NO_NODE), Some(0))
     );
     assert_eq!(client.get_data(&register).await.unwrap().data, "1");
 }
 
 #[tokio::test]
-async fn holders_are_asked_to_let_go_also_before_they_hold() {
+async fn revocation_requests_reach_holders_and_waiters() {
     let fixture = RecipeFixture::new("revoke").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -339,7 +339,7 @@ async fn holders_are_asked_to_let_go_also_before_they_hold() {
     let guard = with_timeout(revocable(&client).acquire()).await.unwrap();
     assert!(client.get_data(guard.path()).await.unwrap().data.is_empty());
     let mut requests = guard.revocations();
-    let waiter = queued(&fixture, &client, &revocable(&other)).await;
+    let waiter = spawn_waiter(&fixture, &client, &revocable(&other)).await;
     let queue = participant_paths(&revocable(&other)).await;
     eventually("the wait has begun", WAIT_TIMEOUT, async || {
         (fixture.watches().await >= 3).then_some(())
@@ -378,22 +378,22 @@ async fn holders_are_asked_to_let_go_also_before_they_hold() {
 
 /// R7: one release wakes one waiter, however many there are.
 #[tokio::test]
-async fn fs_r7_one_release_wakes_one_of_two_hundred() {
+async fn fs_r7_release_wakes_one_of_200_waiters() {
     let fixture = RecipeFixture::new("herd").await;
     let watcher = fixture.client().await;
-    let (crowd, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let (waiters_client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
     let guard = with_timeout(fixture.mutex(&watcher).acquire())
         .await
         .unwrap();
-    let mutex = fixture.mutex(&crowd);
-    let holding = Arc::new(AtomicUsize::new(0));
+    let mutex = fixture.mutex(&waiters_client);
+    let holders = Arc::new(AtomicUsize::new(0));
     let waiting: Vec<_> = (0..200)
         .map(|_| {
-            let (mutex, holding) = (mutex.clone(), Arc::clone(&holding));
+            let (mutex, holders) = (mutex.clone(), Arc::clone(&holders));
             tokio::spawn(async move {
                 let guard = mutex.acquire().await.unwrap();
-                assert_eq!(holding.fetch_add(1, Ordering::SeqCst), 0, "two hold");
-                holding.fetch_sub(1, Ordering::SeqCst);
+                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                holders.fetch_sub(1, Ordering::SeqCst);
                 guard.release().await.unwrap();
             })
         })
@@ -421,8 +421,8 @@ async fn fs_r7_one_release_wakes_one_of_two_hundred() {
     for waiter in waiting {
         with_timeout(waiter).await.unwrap();
     }
-    let made = proxy.requests().split_off(before);
-    let count = |op| made.iter().filter(|seen| **seen == op).count();
+    let sent = proxy.requests().split_off(before);
+    let count = |op| sent.iter().filter(|seen| **seen == op).count();
     // A list for each who was woken, but for the first in line: a herd would need some 20 000. On a slow machine there is another one for each who
     // has waited for its own client for so long that the log says so.
     let lists = count(OpCode::GET_CHILDREN2);
@@ -443,22 +443,22 @@ async fn fs_r7_one_release_wakes_one_of_two_hundred() {
 
 /// Whoever has one other client ahead holds as soon as it hears that this one is gone. With two ahead it asks who is left.
 #[tokio::test]
-async fn the_first_in_line_asks_nothing_before_it_holds() {
+async fn next_in_line_acquires_without_listing_again() {
     let fixture = RecipeFixture::new("first-in-line").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
     let mutex = fixture.mutex(&other);
     let guard = with_timeout(mutex.acquire()).await.unwrap();
-    let between = with_timeout(mutex.enter()).await.unwrap();
+    let middle = with_timeout(mutex.enter()).await.unwrap();
     let waiter = {
         let mutex = fixture.mutex(&client);
         tokio::spawn(async move { mutex.acquire().await })
     };
-    let requests = |wanted| {
-        let made = proxy.requests();
-        made.iter().filter(|op| **op == wanted).count()
+    let requests = |opcode| {
+        let sent = proxy.requests();
+        sent.iter().filter(|op| **op == opcode).count()
     };
-    let watches = async |reads| {
+    let wait_reads = async |reads| {
         eventually(
             "the waiter watches the one ahead",
             WAIT_TIMEOUT,
@@ -468,10 +468,10 @@ async fn the_first_in_line_asks_nothing_before_it_holds() {
         // The one ahead may go as soon as this is answered, and with it the read.
         client.sync(&fixture.path).await.unwrap();
     };
-    watches(2).await;
+    wait_reads(2).await;
     let lists = requests(OpCode::GET_CHILDREN2);
-    with_timeout(between.leave()).await.unwrap();
-    watches(3).await;
+    with_timeout(middle.leave()).await.unwrap();
+    wait_reads(3).await;
     assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
     assert!(!waiter.is_finished(), "two hold");
     guard.release().await.unwrap();
@@ -488,7 +488,7 @@ async fn the_first_in_line_asks_nothing_before_it_holds() {
 
 /// CURATOR-41: the error that the user sees is the first one, not that of the clean-up.
 #[tokio::test]
-async fn curator_41_refusals_are_told_as_they_are() {
+async fn curator_41_cleanup_failure_does_not_mask_original_error() {
     let fixture = RecipeFixture::new("refused").await;
     let client = fixture.client().await;
     client
@@ -524,56 +524,58 @@ async fn curator_41_refusals_are_told_as_they_are() {
 }
 
 #[tokio::test]
-async fn malformed_paths_are_refused_before_anything_is_sent() {
+async fn invalid_paths_and_lock_names_are_rejected_locally() {
     let fixture = RecipeFixture::new("paths").await;
     let client = fixture.client().await;
     for path in ["", "locks", "/locks/", "/a//b", "/a/../b"] {
         let error = InterProcessMutex::new(&client, path).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{path}");
     }
-    let named = |name| {
+    let with_name = |name| {
         InterProcessMutex::builder(&client, &fixture.path)
             .lock_name(name)
             .build()
     };
     // Nodes of these names would not be recognised among the children, and an acquire would never end.
     for name in ["", "-", "a/b/../", "a/b", "/"] {
-        let error = named(name).unwrap_err();
+        let error = with_name(name).unwrap_err();
         assert!(
             matches!(error.kind(), ErrorKind::BadName(bad) if bad == name),
             "{name}: {error:?}"
         );
     }
-    let error = named("\u{1}").unwrap_err();
+    let error = with_name("\u{1}").unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::BadPath(_)));
     // Digits are a name like another.
     for name in ["0", "10"] {
-        let guard = with_timeout(named(name).unwrap().acquire()).await.unwrap();
+        let guard = with_timeout(with_name(name).unwrap().acquire())
+            .await
+            .unwrap();
         guard.release().await.unwrap();
     }
 }
 
 /// T12: a server closes the connection on which a frame comes that is too long, and would close the next one, too.
 #[tokio::test]
-async fn more_data_than_a_server_takes_is_refused_before_anything_is_sent() {
+async fn oversized_node_data_is_rejected_locally() {
     let fixture = RecipeFixture::new("large").await;
     let client = fixture.client().await;
-    let holding = |bytes: usize| {
+    let with_data_len = |bytes: usize| {
         InterProcessMutex::builder(&client, &fixture.path)
             .node_data(vec![7; bytes])
             .build()
     };
-    let most = zk_proto::frame::DEFAULT_MAX_FRAME_BYTES - (64 << 10);
-    let error = holding(most + 1).unwrap_err();
+    let max_len = zk_proto::frame::DEFAULT_MAX_FRAME_BYTES - (64 << 10);
+    let error = with_data_len(max_len + 1).unwrap_err();
     assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { bytes, limit } if (*bytes, *limit) == (most + 1, most))
+        matches!(error.kind(), ErrorKind::TooLarge { bytes, limit } if (*bytes, *limit) == (max_len + 1, max_len))
     );
-    let guard = with_timeout(holding(most).unwrap().acquire())
+    let guard = with_timeout(with_data_len(max_len).unwrap().acquire())
         .await
         .unwrap();
     assert_eq!(
         client.get_data(guard.path()).await.unwrap().data.len(),
-        most
+        max_len
     );
     guard.release().await.unwrap();
 }

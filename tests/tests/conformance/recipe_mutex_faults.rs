@@ -18,7 +18,7 @@ const CREATE: OpCode = OpCode::CREATE2;
 
 /// CURATOR-45, CURATOR-62, C2, R3: the node is there, its reply is not; it is found again.
 #[tokio::test]
-async fn curator_45_a_create_whose_reply_is_lost_is_found_again() {
+async fn curator_45_lock_node_is_found_after_lost_create_reply() {
     let fixture = RecipeFixture::new("lost-reply").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -47,7 +47,7 @@ async fn curator_45_a_create_whose_reply_is_lost_is_found_again() {
 
 /// CURATOR-190: however often it is tried, a name has one prefix.
 #[tokio::test]
-async fn curator_190_repeated_creates_have_one_prefix() {
+async fn curator_190_retried_create_adds_protection_prefix_once() {
     let fixture = RecipeFixture::new("one-prefix").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -68,9 +68,9 @@ async fn curator_190_repeated_creates_have_one_prefix() {
     assert_eq!(name.matches("_c_").count(), 1, "{name}");
     // Nobody cleans up after the attempts that failed: the same name is the last one's.
     client.sync(&fixture.path).await.unwrap();
-    let made = proxy.requests().split_off(before);
-    let count = |op| made.iter().filter(|seen| **seen == op).count();
-    assert_eq!((count(CREATE), count(OpCode::DELETE)), (4, 0), "{made:?}");
+    let sent = proxy.requests().split_off(before);
+    let count = |op| sent.iter().filter(|seen| **seen == op).count();
+    assert_eq!((count(CREATE), count(OpCode::DELETE)), (4, 0), "{sent:?}");
     assert!(guard.is_held());
     assert_eq!(fixture.children(&watcher).await, [name]);
     guard.release().await.unwrap();
@@ -78,7 +78,7 @@ async fn curator_190_repeated_creates_have_one_prefix() {
 
 /// CURATOR-45: the one who gave up while the reply was lost leaves no node of his live session behind.
 #[tokio::test]
-async fn curator_45_an_abandoned_create_whose_reply_is_lost_does_not_block_others() {
+async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
     let fixture = RecipeFixture::new("abandoned").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -111,7 +111,7 @@ async fn curator_45_an_abandoned_create_whose_reply_is_lost_does_not_block_other
 /// CURATOR-45: the same, and whoever gave up lets go of the client as well, while there is no connection. Nobody is left to
 /// look for the node; the client takes the moment to end its session, and the node does not stay for the session's timeout.
 #[tokio::test]
-async fn curator_45_an_abandoned_create_of_a_client_that_goes_does_not_block_others() {
+async fn curator_45_cancelled_create_of_dropped_client_leaves_no_orphan() {
     let fixture = RecipeFixture::new("abandoned-gone").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -143,7 +143,7 @@ async fn curator_45_an_abandoned_create_of_a_client_that_goes_does_not_block_oth
 }
 
 #[tokio::test]
-async fn a_node_that_went_while_disconnected_is_a_loss_after_the_reconnection() {
+async fn node_deleted_while_disconnected_is_reported_lost_on_reconnect() {
     let fixture = RecipeFixture::new("gone-meanwhile").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -168,7 +168,7 @@ async fn a_node_that_went_while_disconnected_is_a_loss_after_the_reconnection() 
 /// A node of the same name, made by somebody else while nobody could look, is not ours: neither for its holder, nor for one
 /// who waits.
 #[tokio::test]
-async fn a_node_made_again_under_the_own_name_is_not_the_own_one() {
+async fn recreated_node_with_same_name_is_not_adopted() {
     let fixture = RecipeFixture::new("impostor").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -213,7 +213,7 @@ async fn a_node_made_again_under_the_own_name_is_not_the_own_one() {
 /// An owner that acquires again while it is in doubt gets the hold that is in doubt: queueing behind the own node would last as
 /// long as the doubt, and the session.
 #[tokio::test]
-async fn an_owner_re_enters_what_is_in_doubt_and_not_what_is_lost() {
+async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     let fixture = RecipeFixture::new("owner-doubt").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -243,7 +243,7 @@ async fn an_owner_re_enters_what_is_in_doubt_and_not_what_is_lost() {
 
 /// A server that takes no writes is cut off from the others: what it shows of the own node may be long over.
 #[tokio::test]
-async fn a_server_that_takes_no_writes_does_not_end_the_doubt() {
+async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
     let proxy = fixture.server.proxy().await;
     let client = proxy
@@ -269,8 +269,8 @@ async fn a_server_that_takes_no_writes_does_not_end_the_doubt() {
     .await;
     assert_eq!(guard.state(), HoldState::Suspended);
     // The node is there, as this server says.
-    let looked = tokio::time::timeout(Duration::from_millis(300), guard.wait_resolved());
-    assert!(looked.await.is_err());
+    let resolved = tokio::time::timeout(Duration::from_millis(300), guard.wait_resolved());
+    assert!(resolved.await.is_err());
     assert_eq!(guard.state(), HoldState::Suspended);
     assert_eq!(
         guard.state_changes().next().await,
@@ -285,7 +285,7 @@ async fn a_server_that_takes_no_writes_does_not_end_the_doubt() {
 
 /// CURATOR-604: first in the queue of a session that is over is not first.
 #[tokio::test]
-async fn curator_604_the_end_of_the_session_while_in_front_is_never_a_grant() {
+async fn curator_604_expiry_at_head_of_queue_does_not_grant_lock() {
     let fixture = RecipeFixture::new("expired-in-front").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let watcher = fixture.client().await;
@@ -316,7 +316,7 @@ async fn curator_604_the_end_of_the_session_while_in_front_is_never_a_grant() {
 /// CURATOR-604, CURATOR-498, C3: the client has given its session up by its own clock and has another one, while the server
 /// still keeps the old one and its node, in front. That node is no longer ours.
 #[tokio::test]
-async fn curator_604_a_node_of_the_last_session_in_front_is_never_a_grant() {
+async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     let fixture = RecipeFixture::new("last-session").await;
     let watcher = fixture.client().await;
     // Long enough that the old node can be looked at between the end by the client's clock and that by the server's.
@@ -361,7 +361,7 @@ async fn curator_604_a_node_of_the_last_session_in_front_is_never_a_grant() {
 }
 
 #[tokio::test]
-async fn a_waiter_may_fail_with_its_session() {
+async fn fail_on_session_loss_fails_waiter_on_expiry() {
     let fixture = RecipeFixture::new("fail-with-session").await;
     let client = fixture.client().await;
     let holder = fixture.client().await;
@@ -390,7 +390,7 @@ async fn a_waiter_may_fail_with_its_session() {
 
 /// A client that is told to end with its session does not make its locks wait for another one.
 #[tokio::test]
-async fn a_client_that_ends_with_its_session_ends_its_waits() {
+async fn waiters_fail_when_client_closes_on_expiry() {
     let fixture = RecipeFixture::new("end-with-session").await;
     let holder = fixture.client().await;
     let client = fixture

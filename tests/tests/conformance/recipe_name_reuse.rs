@@ -16,7 +16,7 @@ use zk_recipes::{
     SharedValue, TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
 
-use super::recipe_queue::{drain, names, next, until_left};
+use super::recipe_queue::{child_names, drain, next_delivery, wait_remaining};
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("reuse-{test}")).await
@@ -67,7 +67,7 @@ async fn recreate_after_delete<T>(
 }
 
 /// Waits until the client is connected and its background work has finished.
-async fn until_idle(client: &Client, proxy: &Proxy) {
+async fn wait_idle(client: &Client, proxy: &Proxy) {
     with_timeout(client.get_acl("/").send()).await.unwrap();
     stable_request_count(client, proxy).await;
 }
@@ -78,7 +78,7 @@ async fn czxid(client: &Client, path: &str) -> Option<zk_proto::Zxid> {
 
 /// Takes the next item, with a consumer that is dropped so that it takes no other.
 async fn take(client: &Client, path: &str) -> Delivery {
-    next(&mut consume(client, path)).await
+    next_delivery(&mut consume(client, path)).await
 }
 
 fn consume(client: &Client, path: &str) -> QueueConsumer {
@@ -91,7 +91,7 @@ async fn put(client: &Client, path: &str, item: &str) {
 }
 
 #[tokio::test]
-async fn curator_605_delivery_fence_fails_in_a_later_session() {
+async fn curator_605_delivery_fence_fails_in_later_session() {
     let fixture = fixture("fence").await;
     let (a, b) = (fixture.client().await, fixture.client().await);
     put(&b, &fixture.path, "1").await;
@@ -112,11 +112,11 @@ async fn curator_605_delivery_fence_fails_in_a_later_session() {
     watcher.fenced_multi().commit().await.unwrap();
     current.ack().await.unwrap();
     drop(stale);
-    until_left(&fixture, &b, 0).await;
+    wait_remaining(&fixture, &b, 0).await;
 }
 
 #[tokio::test]
-async fn lock_fence_fails_in_a_later_session() {
+async fn lock_fence_fails_in_later_session() {
     let fixture = fixture("lock").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -134,7 +134,7 @@ async fn lock_fence_fails_in_a_later_session() {
 }
 
 #[tokio::test]
-async fn stale_delivery_cannot_touch_the_next_claim() {
+async fn stale_delivery_cannot_affect_next_claim() {
     let fixture = fixture("claim").await;
     let (a, proxy) = fixture.proxied(LONG_SESSION).await;
     let b = fixture.client().await;
@@ -168,7 +168,7 @@ async fn stale_delivery_cannot_touch_the_next_claim() {
                 "requeue" => assert!(stale.requeue().await.unwrap_err().is_lost()),
                 _ => assert!(stale.dead_letter().await.unwrap_err().is_lost()),
             }
-            until_idle(&a, &proxy).await;
+            wait_idle(&a, &proxy).await;
             assert_eq!(czxid(&b, &claim).await, before, "{path}");
             assert!(czxid(&b, &item).await.is_some(), "{path}");
 
@@ -176,7 +176,7 @@ async fn stale_delivery_cannot_touch_the_next_claim() {
                 Some(current) => current.ack().await.unwrap(),
                 None => b.delete(&claim).await.unwrap(),
             }
-            let left = names(&b, &format!("{path}-locks")).await;
+            let left = child_names(&b, &format!("{path}-locks")).await;
             assert_eq!(left, [""; 0], "{path}");
         }
     }
@@ -197,30 +197,30 @@ async fn claim_replaced_while_its_release_is_in_flight_survives() {
     };
     let writes = [OpCode::DELETE, OpCode::MULTI];
     let ((), current) = race(&proxy, &writes, async { drop(stale) }, replace).await;
-    until_idle(&a, &proxy).await;
+    wait_idle(&a, &proxy).await;
     current.ack().await.unwrap();
-    until_left(&fixture, &b, 0).await;
+    wait_remaining(&fixture, &b, 0).await;
 }
 
 #[tokio::test]
-async fn claim_is_released_after_an_operator_deletes_its_other_nodes() {
+async fn claim_is_released_after_its_auxiliary_nodes_are_deleted() {
     let fixture = fixture("other-nodes").await;
     let client = fixture.client().await;
     put(&client, &fixture.path, "1").await;
     let delivery = take(&client, &fixture.path).await;
     let locks = format!("{}-locks", fixture.path);
-    for name in names(&client, &locks).await {
+    for name in child_names(&client, &locks).await {
         if name != delivery.node() {
             let delete = client.delete(format!("{locks}/{name}"));
             delete.with_children().quietly().await.unwrap();
         }
     }
     drop(delivery);
-    until_left(&fixture, &client, 1).await;
+    wait_remaining(&fixture, &client, 1).await;
 }
 
 #[tokio::test]
-async fn ack_spares_an_item_with_the_same_name_in_a_recreated_queue() {
+async fn stale_ack_keeps_same_named_item_in_recreated_queue() {
     let fixture = fixture("item").await;
     let client = fixture.client().await;
     put(&client, &fixture.path, "old").await;
@@ -234,7 +234,7 @@ async fn ack_spares_an_item_with_the_same_name_in_a_recreated_queue() {
 }
 
 #[tokio::test]
-async fn retried_delete_spares_a_recreated_node() {
+async fn retried_delete_keeps_recreated_node() {
     let fixture = fixture("delete").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -252,14 +252,14 @@ async fn retried_delete_spares_a_recreated_node() {
             }
         };
         recreate_after_delete(&proxy, &other, &path, call).await;
-        until_idle(&client, &proxy).await;
+        wait_idle(&client, &proxy).await;
         deleted.extend(synced_stat(&other, &path).await.is_none().then_some(how));
     }
     assert_eq!(deleted, [""; 0]);
 }
 
 #[tokio::test]
-async fn background_delete_of_a_pinned_view_ends_with_its_session() {
+async fn background_delete_pinned_to_expired_session_is_skipped() {
     let fixture = fixture("pinned").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let session = client.session_id();
@@ -271,12 +271,12 @@ async fn background_delete_of_a_pinned_view_ends_with_its_session() {
     client.create(&fixture.path, "").await.unwrap();
     let pinned = client.with_session(session);
     pinned.delete_in_background(ZPath::new(&fixture.path).unwrap());
-    until_idle(&client, &proxy).await;
+    wait_idle(&client, &proxy).await;
     assert!(synced_stat(&client, &fixture.path).await.is_some());
 }
 
 #[tokio::test]
-async fn retried_barrier_removal_spares_the_next_barrier() {
+async fn retried_barrier_removal_keeps_recreated_barrier() {
     let fixture = fixture("barrier").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -288,7 +288,7 @@ async fn retried_barrier_removal_spares_the_next_barrier() {
 }
 
 #[tokio::test]
-async fn slow_leaver_spares_ready_of_the_next_round() {
+async fn slow_leave_keeps_ready_node_of_next_round() {
     let fixture = fixture("ready").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -299,7 +299,7 @@ async fn slow_leaver_spares_ready_of_the_next_round() {
     let first = format!("{}/00000000-0000-0000-0000-000000000000", fixture.path);
     other.create(&first, "").await.unwrap();
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
-    let inside = with_timeout(barrier.enter()).await.unwrap();
+    let guard = with_timeout(barrier.enter()).await.unwrap();
     fixture.wait_children(&other, 3).await;
 
     let leave = async {
@@ -307,13 +307,13 @@ async fn slow_leaver_spares_ready_of_the_next_round() {
             fixture.wait_children(&other, 2).await;
             other.delete(&first).await.unwrap();
         };
-        tokio::join!(biased; inside.leave(), crash).0
+        tokio::join!(biased; guard.leave(), crash).0
     };
     let next_round = async {
         let barrier = DistributedDoubleBarrier::new(&other, &fixture.path, 1).unwrap();
         barrier.enter().await.unwrap()
     };
-    let (left, _inside) = race(&proxy, &[OpCode::MULTI], leave, next_round).await;
+    let (left, _guard) = race(&proxy, &[OpCode::MULTI], leave, next_round).await;
     left.unwrap();
     assert!(synced_stat(&other, &ready).await.is_some());
     let parent = other.get_data(&fixture.path).await.unwrap();
@@ -321,7 +321,7 @@ async fn slow_leaver_spares_ready_of_the_next_round() {
 }
 
 #[tokio::test]
-async fn cleanup_of_a_stale_ready_spares_its_replacement() {
+async fn stale_ready_node_cleanup_keeps_its_replacement() {
     let fixture = fixture("stale-ready").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -336,7 +336,7 @@ async fn cleanup_of_a_stale_ready_spares_its_replacement() {
 }
 
 #[tokio::test]
-async fn cyclic_barrier_recreated_during_a_join_assigns_each_place_once() {
+async fn cyclic_barrier_recreated_during_join_assigns_unique_indexes() {
     let fixture = fixture("cyclic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -390,13 +390,13 @@ async fn replaced_persistent_node_neither_writes_nor_deletes_its_successor() {
             (new, synced_stat(&other, &path).await)
         };
         let ((), (_new, created)) = race(&proxy, &[op], call, replace).await;
-        until_idle(&client, &proxy).await;
+        wait_idle(&client, &proxy).await;
         assert_eq!(synced_stat(&other, &path).await, created, "{op}");
     }
 }
 
 #[tokio::test]
-async fn closing_a_persistent_node_spares_its_replacement() {
+async fn dropping_persistent_node_keeps_its_replacement() {
     let fixture = fixture("persistent").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -410,14 +410,14 @@ async fn closing_a_persistent_node_spares_its_replacement() {
     other.create(&fixture.path, "new").await.unwrap();
     drop(node);
     proxy.heal();
-    until_idle(&client, &proxy).await;
+    wait_idle(&client, &proxy).await;
     assert!(synced_stat(&other, &fixture.path).await.is_some());
 }
 
 /// The fences add writes that Curator does not make. An ACL that forbids them must not break a
 /// recipe.
 #[tokio::test]
-async fn recipes_work_without_the_write_permission_for_their_fence() {
+async fn recipes_work_when_acl_forbids_fencing_writes() {
     let fixture = fixture("no-write").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let acl = [Acl {
@@ -446,7 +446,7 @@ async fn recipes_work_without_the_write_permission_for_their_fence() {
 }
 
 #[tokio::test]
-async fn try_set_fails_after_the_value_is_recreated() {
+async fn try_set_fails_after_value_is_recreated() {
     let fixture = fixture("shared").await;
     let client = fixture.client().await;
     let value = SharedValue::new(&client, &fixture.path, [0; 4]).unwrap();
@@ -459,7 +459,7 @@ async fn try_set_fails_after_the_value_is_recreated() {
 }
 
 #[tokio::test]
-async fn atomic_update_restarts_when_the_value_is_recreated() {
+async fn atomic_update_restarts_when_value_is_recreated() {
     let fixture = fixture("atomic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -469,11 +469,11 @@ async fn atomic_update_restarts_when_the_value_is_recreated() {
         (false, &[OpCode::MULTI]),
         (false, &[OpCode::CREATE2, OpCode::MULTI]),
     ];
-    for (case, (has_receipt, ops)) in cases.into_iter().enumerate() {
+    for (case, (has_marker, ops)) in cases.into_iter().enumerate() {
         let path = format!("{}/{case}", fixture.path);
         let ours = DistributedAtomicLong::new(&client, &path).unwrap();
         let theirs = DistributedAtomicLong::new(&other, &path).unwrap();
-        let creator = if has_receipt { &ours } else { &theirs };
+        let creator = if has_marker { &ours } else { &theirs };
         assert!(creator.initialize(1).await.unwrap());
         let recreate = async {
             other.delete(&path).with_children().await.unwrap();
@@ -485,7 +485,7 @@ async fn atomic_update_restarts_when_the_value_is_recreated() {
 }
 
 #[tokio::test]
-async fn configuration_update_restarts_when_the_tree_is_recreated() {
+async fn configuration_update_restarts_when_tree_is_recreated() {
     type Limits = std::collections::BTreeMap<String, u32>;
     let fixture = fixture("configuration").await;
     let other = fixture.client().await;
@@ -503,14 +503,14 @@ async fn configuration_update_restarts_when_the_tree_is_recreated() {
 }
 
 #[tokio::test]
-async fn late_vote_and_finish_spare_a_transaction_with_the_same_id() {
+async fn late_vote_and_finish_do_not_affect_reused_transaction_id() {
     let fixture = fixture("transaction").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let coordinator = TransactionCoordinator::new(&other, &fixture.path).unwrap();
-    let begin = async |limit| {
+    let begin = async |timeout| {
         let transaction = coordinator.begin("1").participant("stock", "");
-        transaction.timeout(limit).start().await.unwrap()
+        transaction.timeout(timeout).start().await.unwrap()
     };
     let record = format!("{}/transactions/1", fixture.path);
 
@@ -531,9 +531,9 @@ async fn late_vote_and_finish_spare_a_transaction_with_the_same_id() {
             synced_stat(&other, &record).await,
         )
     };
-    let (voted, (second, begun)) = race(&proxy, &[OpCode::MULTI], late.yes(), reuse).await;
+    let (voted, (second, record_stat)) = race(&proxy, &[OpCode::MULTI], late.yes(), reuse).await;
     voted.unwrap();
-    assert_eq!(synced_stat(&other, &record).await, begun);
+    assert_eq!(synced_stat(&other, &record).await, record_stat);
 
     assert!(!second.decision().await.unwrap().is_committed());
     let former = TransactionCoordinator::new(&client, &fixture.path).unwrap();

@@ -16,7 +16,7 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("presence-{test}")).await
 }
 
-async fn present(client: &Client, path: &str) -> PersistentNode {
+async fn start_node(client: &Client, path: &str) -> PersistentNode {
     let node = PersistentNode::start(client, path, "data").unwrap();
     with_timeout(node.wait_created()).await.unwrap();
     node
@@ -27,7 +27,7 @@ async fn stat(client: &Client, path: &str) -> Stat {
 }
 
 /// Waits until the node belongs to the session.
-async fn until_owned(observer: &Client, path: &str, session: impl Fn() -> SessionId) {
+async fn wait_owned_by(observer: &Client, path: &str, session: impl Fn() -> SessionId) {
     eventually("the node of the session", WAIT_TIMEOUT, async || {
         let stat = observer.exists(path).await.unwrap()?;
         (stat.ephemeral_owner == session()).then_some(())
@@ -36,10 +36,10 @@ async fn until_owned(observer: &Client, path: &str, session: impl Fn() -> Sessio
 }
 
 #[tokio::test]
-async fn a_node_is_there_until_it_is_closed_or_dropped() {
+async fn node_exists_until_closed_or_dropped() {
     let fixture = fixture("life").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
     assert_eq!(
         stat(&client, path).await.ephemeral_owner,
@@ -48,46 +48,46 @@ async fn a_node_is_there_until_it_is_closed_or_dropped() {
     with_timeout(node.close()).await.unwrap();
     assert_eq!(client.exists(path).await.unwrap(), None);
 
-    drop(present(&client, path).await);
+    drop(start_node(&client, path).await);
     fixture.wait_clean(&client).await;
 
-    let lasting = PersistentNode::builder(&client, path).persistent().start();
-    let lasting = lasting.unwrap();
-    with_timeout(lasting.wait_created()).await.unwrap();
+    let persistent = PersistentNode::builder(&client, path).persistent().start();
+    let persistent = persistent.unwrap();
+    with_timeout(persistent.wait_created()).await.unwrap();
     let node = client.get_data(path).await.unwrap();
     assert_eq!(node.stat.ephemeral_owner, SessionId(0));
     assert_eq!(node.data, client.default_data());
-    with_timeout(lasting.close()).await.unwrap();
+    with_timeout(persistent.close()).await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn a_deleted_node_is_made_again() {
+async fn deleted_node_is_recreated() {
     let fixture = fixture("deleted").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     let mut states = node.state_changes();
     let first = states.next().await.unwrap();
     let created = stat(&client, path).await.czxid;
     assert_eq!(first, NodeState::Present(created));
     client.delete(path).await.unwrap();
-    let again = loop {
+    let recreated = loop {
         match with_timeout(states.next()).await.unwrap() {
-            NodeState::Present(since) => break since,
+            NodeState::Present(czxid) => break czxid,
             state => assert_eq!(state, NodeState::Absent),
         }
     };
-    assert!(again > created);
-    assert_eq!(stat(&client, path).await.czxid, again);
+    assert!(recreated > created);
+    assert_eq!(stat(&client, path).await.czxid, recreated);
 }
 
 /// CURATOR-258: the watch that tells of a deletion is there after each other event, too.
 #[tokio::test]
-async fn curator_258_a_node_that_others_write_into_is_still_kept() {
+async fn curator_258_node_is_recreated_after_external_writes_and_delete() {
     let fixture = fixture("written").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = &format!("{}/a", fixture.path);
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     let created = stat(&other, path).await.czxid;
     for data in ["one", "two", "three"] {
         other.set_data(path, data).await.unwrap();
@@ -98,18 +98,18 @@ async fn curator_258_a_node_that_others_write_into_is_still_kept() {
     assert_eq!((now.czxid, now.version), (created, 4));
     other.set_data(path, "theirs").await.unwrap();
     other.delete(path).await.unwrap();
-    until_owned(&other, path, || client.session_id()).await;
+    wait_owned_by(&other, path, || client.session_id()).await;
     assert_eq!(&other.get_data(path).await.unwrap().data[..], b"mine");
     drop(node);
 }
 
 #[tokio::test]
-async fn curator_320_a_lost_connection_changes_nothing_that_others_see() {
+async fn curator_320_reconnect_does_not_modify_node() {
     let fixture = fixture("suspended").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = &format!("{}/a", fixture.path);
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     let created = stat(&observer, path).await;
     let mut events = observer.watch(path).recursive().await.unwrap();
     proxy.refuse(true);
@@ -128,46 +128,46 @@ async fn curator_320_a_lost_connection_changes_nothing_that_others_see() {
 
 /// Also when the server keeps the old session for longer than its client does.
 #[tokio::test]
-async fn fs_r19_the_node_of_an_earlier_session_is_replaced_without_a_gap() {
+async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     let fixture = fixture("session").await;
     let observer = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
 
     // The process before this one, which the server believes to be alive.
-    let before = fixture.client().await;
-    let create = before.create(path, "old").mode(CreateMode::Ephemeral);
+    let previous = fixture.client().await;
+    let create = previous.create(path, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await.unwrap();
     observer.sync(path).await.unwrap();
     let (client, _proxy) = fixture.proxied(SHORT_SESSION).await;
     let mut events = observer.watch(&fixture.path).recursive().await.unwrap();
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     // Both in one transaction: whoever reads at the first event finds the new node.
-    let gone = with_timeout(events.next()).await.unwrap();
-    assert_eq!(gone.kind, EventKind::Deleted);
+    let deleted = with_timeout(events.next()).await.unwrap();
+    assert_eq!(deleted.kind, EventKind::Deleted);
     assert_eq!(
         stat(&observer, path).await.ephemeral_owner,
         client.session_id()
     );
-    let back = with_timeout(events.next()).await.unwrap();
-    assert_eq!(back.kind, EventKind::Created);
-    before.close().await.unwrap();
+    let created = with_timeout(events.next()).await.unwrap();
+    assert_eq!(created.kind, EventKind::Created);
+    previous.close().await.unwrap();
     assert!(observer.exists(path).await.unwrap().is_some());
 
     let first = client.session_id();
     fixture.kill_session(&client).await;
-    until_owned(&observer, path, || client.session_id()).await;
+    wait_owned_by(&observer, path, || client.session_id()).await;
     with_timeout(node.wait_created()).await.unwrap();
     assert_ne!(client.session_id(), first);
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
 }
 
 #[tokio::test]
-async fn of_two_live_clients_the_later_one_has_the_node() {
+async fn later_client_takes_over_node_until_it_closes() {
     let fixture = fixture("two").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
     let path = &format!("{}/a", fixture.path);
-    let first = present(&early, path).await;
-    let second = present(&late, path).await;
+    let first = start_node(&early, path).await;
+    let second = start_node(&late, path).await;
     let mut states = first.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     assert_eq!(stat(&late, path).await.ephemeral_owner, late.session_id());
@@ -177,10 +177,10 @@ async fn of_two_live_clients_the_later_one_has_the_node() {
 }
 
 #[tokio::test]
-async fn data_are_changed_in_place_and_stay_through_a_lost_session() {
+async fn set_data_updates_in_place_and_survives_session_expiry() {
     let fixture = fixture("data").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = present(&client, path).await;
+    let node = start_node(&client, path).await;
     let created = stat(&client, path).await.czxid;
     with_timeout(node.set_data("second")).await.unwrap();
     let now = client.get_data(path).await.unwrap();
@@ -196,19 +196,19 @@ async fn data_are_changed_in_place_and_stay_through_a_lost_session() {
     })
     .await;
     // What is refused does not keep the node from being made again.
-    let too_long = with_timeout(node.set_data(vec![0; 2 << 20]))
+    let error = with_timeout(node.set_data(vec![0; 2 << 20]))
         .await
         .unwrap_err();
-    assert!(too_long.to_string().contains("bytes"), "{too_long}");
+    assert!(error.to_string().contains("bytes"), "{error}");
     fixture.kill_session(&client).await;
     let observer = fixture.client().await;
-    until_owned(&observer, path, || client.session_id()).await;
+    wait_owned_by(&observer, path, || client.session_id()).await;
     assert_eq!(&observer.get_data(path).await.unwrap().data[..], b"third");
 }
 
 /// Each request that makes or deletes the node loses its connection once, before or after the server has done it.
 #[tokio::test]
-async fn lost_replies_lead_to_one_node() {
+async fn create_and_close_survive_lost_requests_and_replies() {
     let fixture = fixture("replies").await;
     let observer = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
@@ -218,47 +218,43 @@ async fn lost_replies_lead_to_one_node() {
         OpCode::MULTI,
         OpCode::DELETE,
     ] {
-        for reach in [RequestFate::Delivered, RequestFate::Withheld] {
+        for fate in [RequestFate::Delivered, RequestFate::Withheld] {
             if op == OpCode::MULTI {
                 let old = observer.create(path, "old").mode(CreateMode::Ephemeral);
                 old.with_container_parents().await.unwrap();
             }
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-            proxy.disconnect_at_request(op, 1, reach);
-            let node = present(&client, path).await;
+            proxy.disconnect_at_request(op, 1, fate);
+            let node = start_node(&client, path).await;
             let owner = stat(&observer, path).await.ephemeral_owner;
-            assert_eq!(owner, client.session_id(), "{op} {reach:?}");
+            assert_eq!(owner, client.session_id(), "{op} {fate:?}");
             with_timeout(node.close()).await.unwrap();
-            assert_eq!(synced_stat(&observer, path).await, None, "{op} {reach:?}");
-            assert_eq!(
-                proxy.accepted(),
-                2,
-                "{op} {reach:?}: the connection was cut"
-            );
+            assert_eq!(synced_stat(&observer, path).await, None, "{op} {fate:?}");
+            assert_eq!(proxy.accepted(), 2, "{op} {fate:?}: the connection was cut");
         }
     }
 }
 
 /// Whatever the keeper is at when nobody wants the node any more.
 #[tokio::test]
-async fn a_node_that_is_dropped_at_any_time_leaves_nothing() {
+async fn drop_at_any_point_leaks_no_node_or_watch() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
-    for way in drop_points(8) {
+    for drop_point in drop_points(8) {
         let node = PersistentNode::start(&client, format!("{}/a", fixture.path), "").unwrap();
-        drop(drop_at(node.wait_created(), way).await);
+        drop(drop_at(node.wait_created(), drop_point).await);
         drop(node);
     }
     fixture.wait_clean(&client).await;
     // With its client: the session ends as soon as the node is gone.
     let other = fixture.client().await;
-    let node = present(&other, &format!("{}/b", fixture.path)).await;
+    let node = start_node(&other, &format!("{}/b", fixture.path)).await;
     drop((node, other));
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn a_node_of_another_kind_and_a_refusal_are_told() {
+async fn node_kind_conflict_and_no_auth_are_reported() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
@@ -292,8 +288,8 @@ async fn a_node_of_another_kind_and_a_refusal_are_told() {
     with_timeout(node.close()).await.unwrap();
 
     client.delete(&fixture.path).await.unwrap();
-    let closed = client.create(&fixture.path, "");
-    closed.acl(vec![Acl::read_unsafe()]).await.unwrap();
+    let read_only = client.create(&fixture.path, "");
+    read_only.acl(vec![Acl::read_unsafe()]).await.unwrap();
     let node = PersistentNode::start(&client, path, "").unwrap();
     let error = with_timeout(node.wait_created()).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
@@ -309,7 +305,7 @@ async fn a_node_of_another_kind_and_a_refusal_are_told() {
 }
 
 #[tokio::test]
-async fn a_node_with_a_time_to_live_is_touched() {
+async fn ttl_node_is_touched_periodically_and_recreated() {
     let fixture = fixture("ttl").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
     let ttl = Duration::from_millis(50);
@@ -333,7 +329,7 @@ async fn a_node_with_a_time_to_live_is_touched() {
 
 /// Neither belongs to a session: both stay as they are.
 #[tokio::test]
-async fn nodes_of_no_session_stay_through_lost_connections_and_sessions() {
+async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
     let fixture = fixture("lasting").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -370,7 +366,7 @@ async fn nodes_of_no_session_stay_through_lost_connections_and_sessions() {
 }
 
 #[tokio::test]
-async fn a_server_without_times_to_live_is_told() {
+async fn ttl_node_fails_when_server_has_ttl_disabled() {
     let options = Options::default().set("extendedTypesEnabled", false);
     let server = Backend::start(options).await;
     let client = server.client(LONG_SESSION).await;

@@ -12,70 +12,70 @@ use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
 /// So long does an answer take where a test has to act before it is there.
-const SLOW: Duration = Duration::from_millis(20);
+const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("keeper-{test}")).await
 }
 
 /// Waits for so many requests, or until no more are sent.
-async fn until_sent(proxy: &Proxy, before: usize, count: usize) {
+async fn wait_for_requests(proxy: &Proxy, before: usize, count: usize) {
     let sent = eventually("the next request", WAIT_TIMEOUT, async || {
-        (requests(proxy) >= before + count).then_some(())
+        (request_count(proxy) >= before + count).then_some(())
     });
-    drop(tokio::time::timeout(SLOW * 5, sent).await);
+    drop(tokio::time::timeout(REPLY_DELAY * 5, sent).await);
 }
 
 /// How many requests there were, without pings.
-fn requests(proxy: &Proxy) -> usize {
+fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
 /// CURATOR-297: also while the node is being created.
 #[tokio::test]
-async fn curator_297_a_node_that_is_closed_at_any_moment_leaves_nothing() {
+async fn curator_297_close_at_any_point_deletes_node() {
     let fixture = fixture("closed").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    proxy.delay(Direction::ToClient, SLOW);
+    proxy.delay(Direction::ToClient, REPLY_DELAY);
     let path = &format!("{}/a", fixture.path);
     for persistent in [false, true] {
         for sent in 0..5 {
-            let before = requests(&proxy);
+            let before = request_count(&proxy);
             let node = PersistentNode::builder(&client, path);
             let node = if persistent { node.persistent() } else { node };
             let node = node.start().unwrap();
-            until_sent(&proxy, before, sent).await;
+            wait_for_requests(&proxy, before, sent).await;
             with_timeout(node.close()).await.unwrap();
-            let left = synced_stat(&watcher, path).await;
-            assert_eq!(left, None, "after {sent} requests, {persistent}");
+            let leaked = synced_stat(&observer, path).await;
+            assert_eq!(leaked, None, "after {sent} requests, {persistent}");
         }
     }
-    fixture.wait_clean(&watcher).await;
+    fixture.wait_clean(&observer).await;
 }
 
 /// CURATOR-545: whatever a process had sent when it was gone, the server deletes the node when its time is over.
 #[tokio::test]
-async fn curator_545_a_node_with_a_time_to_live_ends_whenever_its_process_does() {
+async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
     let server = Backend::start(options).await;
-    let watcher = server.client(LONG_SESSION).await;
+    let observer = server.client(LONG_SESSION).await;
     for sent in 0..6 {
         let proxy = server.proxy().await;
         let client = proxy.client(LONG_SESSION).await;
-        proxy.delay(Direction::ToClient, SLOW);
-        let before = requests(&proxy);
+        proxy.delay(Direction::ToClient, REPLY_DELAY);
+        let before = request_count(&proxy);
         let path = format!("/services/{sent}");
         let ttl = Duration::from_millis(100);
         let node = PersistentTtlNode::start(&client, &path, "", ttl).unwrap();
-        until_sent(&proxy, before, sent).await;
+        wait_for_requests(&proxy, before, sent).await;
         proxy.refuse(true);
         proxy.disconnect_all();
         eventually("the server deletes it", WAIT_TIMEOUT, async || {
-            let found = watcher.exists(&path).await.unwrap();
+            let found = observer.exists(&path).await.unwrap();
             found.is_none().then_some(())
         })
         .await;
@@ -84,35 +84,35 @@ async fn curator_545_a_node_with_a_time_to_live_ends_whenever_its_process_does()
 }
 
 /// Keeps a node at a path, in one way or another, until what it returns is dropped.
-type Keep = fn(&Client, &str, Duration) -> Box<dyn Any>;
+type StartRecipe = fn(&Client, &str, Duration) -> Box<dyn Any>;
 
 /// What keeps a node ends with it, and with that the client, whose last handle it has.
 #[tokio::test]
-async fn github_1263_what_keeps_a_node_ends_with_it() {
+async fn github_1263_dropping_recipe_stops_its_background_task() {
     let fixture = fixture("ended").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
     let ttl = Duration::from_millis(50);
-    let keeps: [Keep; 3] = [
+    let recipes: [StartRecipe; 3] = [
         |client, path, _| Box::new(PersistentNode::start(client, path, "").unwrap()),
         |client, path, ttl| Box::new(PersistentTtlNode::start(client, path, "", ttl).unwrap()),
         |client, path, _| Box::new(GroupMember::join(client, path, "ada", "").unwrap()),
     ];
-    for keep in keeps {
+    for start in recipes {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-        let kept = keep(&client, path, ttl);
+        let recipe = start(&client, path, ttl);
         drop(client);
         eventually("the node", WAIT_TIMEOUT, async || {
-            watcher.exists(path).await.unwrap()
+            observer.exists(path).await.unwrap()
         })
         .await;
         assert_eq!(proxy.open(), 1, "what keeps a node is a handle");
-        drop(kept);
+        drop(recipe);
         eventually("the connection is closed", WAIT_TIMEOUT, async || {
             (proxy.open() == 0).then_some(())
         })
         .await;
-        watcher
+        observer
             .delete(path)
             .with_children()
             .quietly()
@@ -123,25 +123,25 @@ async fn github_1263_what_keeps_a_node_ends_with_it() {
 
 /// R1: who had the node once, and was away while another client made one, writes nothing into that.
 #[tokio::test]
-async fn fs_r1_a_former_owner_writes_nothing() {
+async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     let fixture = fixture("former").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = &format!("{}/a", fixture.path);
     let former = PersistentNode::start(&client, path, "former").unwrap();
     with_timeout(former.wait_created()).await.unwrap();
-    for session_ends in [false, true] {
+    for expire_session in [false, true] {
         proxy.refuse(true);
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
-        if session_ends {
+        if expire_session {
             fixture.kill_session(&client).await;
         }
-        let present = PersistentNode::start(&other, path, "present").unwrap();
-        with_timeout(present.wait_created()).await.unwrap();
+        let current = PersistentNode::start(&other, path, "present").unwrap();
+        with_timeout(current.wait_created()).await.unwrap();
         let mut states = former.state_changes();
-        let late = former.set_data("late");
-        let taken = async {
+        let pending_write = former.set_data("late");
+        let takeover = async {
             proxy.refuse(false);
             while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
             other.sync(path).await.unwrap();
@@ -151,10 +151,10 @@ async fn fs_r1_a_former_owner_writes_nothing() {
                 node.stat.mzxid, node.stat.czxid,
                 "written after its creation"
             );
-            with_timeout(present.close()).await.unwrap();
+            with_timeout(current.close()).await.unwrap();
         };
         // Whoever was first has it again, with what was to be written.
-        let (written, ()) = tokio::join!(with_timeout(late), taken);
+        let (written, ()) = tokio::join!(with_timeout(pending_write), takeover);
         written.unwrap();
         other.sync(path).await.unwrap();
         assert_eq!(&other.get_data(path).await.unwrap().data[..], b"late");
@@ -163,13 +163,13 @@ async fn fs_r1_a_former_owner_writes_nothing() {
 
 /// The one that came later has the node, also if it came before the earlier one knew that its own was there.
 #[tokio::test]
-async fn a_node_that_was_replaced_before_its_owner_looked_is_not_taken_back() {
+async fn node_taken_over_before_create_reply_is_not_reclaimed() {
     let fixture = fixture("overtaken").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = &format!("{}/a", fixture.path);
     other.create(&fixture.path, "").await.unwrap();
-    proxy.delay(Direction::ToClient, SLOW);
+    proxy.delay(Direction::ToClient, REPLY_DELAY);
     let early = PersistentNode::start(&client, path, "early").unwrap();
     eventually("the create", WAIT_TIMEOUT, async || {
         proxy.requests().contains(&OpCode::CREATE2).then_some(())
@@ -192,7 +192,7 @@ async fn a_node_that_was_replaced_before_its_owner_looked_is_not_taken_back() {
 
 /// R20: the node comes back with its parents.
 #[tokio::test]
-async fn fs_r20_parents_that_are_deleted_are_made_again() {
+async fn fs_r20_deleted_parents_are_recreated() {
     let fixture = fixture("parents").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let group = format!("{}/deep/group", fixture.path);

@@ -14,32 +14,32 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("watcher-{test}")).await
 }
 
-async fn below(client: &Client, path: &str) -> PersistentWatcher {
+async fn watch_recursive(client: &Client, path: &str) -> PersistentWatcher {
     let watcher = PersistentWatcher::builder(client, path).recursive().start();
     with_timeout(watcher).await.unwrap()
 }
 
-async fn next(watcher: &mut PersistentWatcher) -> WatchedEvent {
+async fn next_event(watcher: &mut PersistentWatcher) -> WatchedEvent {
     with_timeout(watcher.next()).await.unwrap().unwrap()
 }
 
-async fn expect(watcher: &mut PersistentWatcher, events: &[(EventKind, &str)]) {
+async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &str)]) {
     for (kind, path) in events {
-        let event = next(watcher).await;
+        let event = next_event(watcher).await;
         assert_eq!((event.kind, event.path.as_str()), (*kind, *path));
     }
 }
 
 /// GitHub 1259: also in a namespace, whose paths the events have.
 #[tokio::test]
-async fn github_1259_a_path_may_be_missing_deleted_and_made_again() {
+async fn github_1259_watch_survives_create_and_delete_of_path() {
     let fixture = fixture("life").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     let app = client.with_namespace(&fixture.path).unwrap();
     let mut node = with_timeout(PersistentWatcher::start(&app, "/a"))
         .await
         .unwrap();
-    let mut tree = below(&app, "/a").await;
+    let mut tree = watch_recursive(&app, "/a").await;
     assert_eq!(tree.path().as_str(), "/a");
     let path = &format!("{}/a", fixture.path);
     for _ in 0..2 {
@@ -47,23 +47,23 @@ async fn github_1259_a_path_may_be_missing_deleted_and_made_again() {
         writer.create(format!("{path}/b"), "").await.unwrap();
         writer.set_data(format!("{path}/b"), "").await.unwrap();
         writer.delete(path).with_children().await.unwrap();
-        let mut of_node = vec![
+        let mut node_events = vec![
             (EventKind::Created, "/a"),
             (EventKind::ChildrenChanged, "/a"),
         ];
-        of_node.extend([
+        node_events.extend([
             (EventKind::ChildrenChanged, "/a"),
             (EventKind::Deleted, "/a"),
         ]);
-        expect(&mut node, &of_node).await;
-        let of_tree = [
+        assert_events(&mut node, &node_events).await;
+        let tree_events = [
             (EventKind::Created, "/a"),
             (EventKind::Created, "/a/b"),
             (EventKind::DataChanged, "/a/b"),
             (EventKind::Deleted, "/a/b"),
             (EventKind::Deleted, "/a"),
         ];
-        expect(&mut tree, &of_tree).await;
+        assert_events(&mut tree, &tree_events).await;
     }
     client.close().await.unwrap();
     let closed = with_timeout(tree.next()).await.unwrap().unwrap_err();
@@ -72,13 +72,13 @@ async fn github_1259_a_path_may_be_missing_deleted_and_made_again() {
 }
 
 #[tokio::test]
-async fn fs_r17_a_lost_connection_and_a_new_session_are_gaps() {
+async fn fs_r17_reconnect_and_session_expiry_report_gap() {
     let fixture = fixture("gaps").await;
     let writer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
-    let mut tree = below(&client, &fixture.path).await;
+    let mut tree = watch_recursive(&client, &fixture.path).await;
     let mut node = PersistentWatcher::start(&client, &fixture.path)
         .await
         .unwrap();
@@ -88,132 +88,132 @@ async fn fs_r17_a_lost_connection_and_a_new_session_are_gaps() {
     writer.set_data(&fixture.path, "unseen").await.unwrap();
     proxy.refuse(false);
     for watcher in [&mut tree, &mut node] {
-        assert_eq!(next(watcher).await.kind, EventKind::Gap);
+        assert_eq!(next_event(watcher).await.kind, EventKind::Gap);
     }
     writer.set_data(&fixture.path, "").await.unwrap();
     for watcher in [&mut tree, &mut node] {
-        expect(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
+        assert_events(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
     }
 
     fixture.kill_session(&client).await;
     for watcher in [&mut tree, &mut node] {
-        assert_eq!(next(watcher).await.kind, EventKind::Gap);
+        assert_eq!(next_event(watcher).await.kind, EventKind::Gap);
     }
     writer.set_data(&fixture.path, "").await.unwrap();
     for watcher in [&mut tree, &mut node] {
-        expect(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
+        assert_events(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
     }
 }
 
 /// Whoever reads at the start and after each gap, and applies events in between, ends with what the server has.
 #[tokio::test]
-async fn fs_r17_nothing_is_missed_in_any_weather() {
+async fn fs_r17_reader_converges_under_random_faults() {
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
     let writer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let top = fixture.path.clone();
-    writer.create(&top, "").await.unwrap();
+    let root = fixture.path.clone();
+    writer.create(&root, "").await.unwrap();
     let reader = fixture.client().await;
     // Its server may lag, and tell of the creation later.
-    client.sync(&top).await.unwrap();
+    client.sync(&root).await.unwrap();
     // Small enough to run over now and then.
-    let watcher = PersistentWatcher::builder(&client, &top).recursive();
+    let watcher = PersistentWatcher::builder(&client, &root).recursive();
     let mut watcher = with_timeout(watcher.buffer(5).start()).await.unwrap();
-    let version = async |path: &str| {
+    let mzxid = async |path: &str| {
         // The watcher may be ahead of the reader's member.
         reader.sync(path).await.unwrap();
         let stat = reader.exists(path).await.unwrap();
         stat.map(|stat| stat.mzxid)
     };
-    let paths: Vec<_> = (0..5).map(|number| format!("{top}/{number}")).collect();
-    let mut known: BTreeMap<_, _> = paths.iter().map(|path| (path.clone(), None)).collect();
+    let paths: Vec<_> = (0..5).map(|number| format!("{root}/{number}")).collect();
+    let mut cached: BTreeMap<_, _> = paths.iter().map(|path| (path.clone(), None)).collect();
     for round in 0..40 {
-        for _ in 0..random.u8(..12) {
-            let path = &*paths[random.usize(..5)];
+        for _ in 0..rng.u8(..12) {
+            let path = &*paths[rng.usize(..5)];
             // Some are refused, for there is a node or none.
-            let _ = match random.u8(..3) {
+            let _ = match rng.u8(..3) {
                 0 => writer.delete(path).await,
                 1 => writer.create(path, "").await.map(drop),
                 _ => writer.set_data(path, "").await.map(drop),
             };
-            if random.u8(..20) == 0 {
+            if rng.u8(..20) == 0 {
                 proxy.disconnect_all();
             }
         }
         if round % 10 == 9 {
             fixture.kill_session(&client).await;
         }
-        let mut truth = BTreeMap::new();
+        let mut expected = BTreeMap::new();
         for path in &paths {
-            truth.insert(path.clone(), version(path).await);
+            expected.insert(path.clone(), mzxid(path).await);
         }
-        while known != truth {
-            let event = next(&mut watcher).await;
+        while cached != expected {
+            let event = next_event(&mut watcher).await;
             let stale = match event.kind {
                 EventKind::Gap => paths.clone(),
                 _ => vec![event.path.to_string()],
             };
             for path in stale {
-                let now = version(&path).await;
-                known.insert(path, now);
+                let now = mzxid(&path).await;
+                cached.insert(path, now);
             }
         }
     }
-    writer.delete(&top).with_children().await.unwrap();
+    writer.delete(&root).with_children().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_reader_that_is_too_slow_is_told_so() {
+async fn buffer_overflow_reports_gap_to_slow_reader_only() {
     let fixture = fixture("slow").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
     let slow = PersistentWatcher::builder(&client, &fixture.path).buffer(3);
     let mut slow = slow.start().await.unwrap();
-    let mut other = below(&client, &fixture.path).await;
+    let mut other = watch_recursive(&client, &fixture.path).await;
     let changed = (EventKind::DataChanged, &*fixture.path);
     for _ in 0..2 {
         for _ in 0..10 {
             writer.set_data(&fixture.path, "").await.unwrap();
         }
         // Nobody else is held up.
-        expect(&mut other, &[changed; 10]).await;
-        expect(&mut slow, &[changed; 3]).await;
-        assert_eq!(next(&mut slow).await.kind, EventKind::Gap);
+        assert_events(&mut other, &[changed; 10]).await;
+        assert_events(&mut slow, &[changed; 3]).await;
+        assert_eq!(next_event(&mut slow).await.kind, EventKind::Gap);
     }
     writer.set_data(&fixture.path, "").await.unwrap();
-    expect(&mut slow, &[changed]).await;
+    assert_events(&mut slow, &[changed]).await;
 }
 
 #[tokio::test]
-async fn a_watcher_that_is_dropped_leaves_the_others_theirs() {
+async fn dropping_watcher_keeps_other_watches_on_same_path() {
     let fixture = fixture("several").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
     let changed = [(EventKind::DataChanged, &*fixture.path)];
-    let first = below(&client, &fixture.path).await;
-    let mut second = below(&client, &fixture.path).await;
+    let first = watch_recursive(&client, &fixture.path).await;
+    let mut second = watch_recursive(&client, &fixture.path).await;
     let third = PersistentWatcher::start(&client, &fixture.path).await;
     drop(first);
     writer.set_data(&fixture.path, "").await.unwrap();
-    expect(&mut second, &changed).await;
+    assert_events(&mut second, &changed).await;
     drop(third.unwrap());
     writer.set_data(&fixture.path, "").await.unwrap();
-    expect(&mut second, &changed).await;
+    assert_events(&mut second, &changed).await;
     drop(second);
     fixture.wait_clean(&writer).await;
 }
 
 /// GitHub 1292: nothing of a watcher outlives it, also where the server cannot be told.
 #[tokio::test]
-async fn github_1292_a_watcher_that_is_dropped_while_cut_off_leaves_no_watch() {
+async fn github_1292_drop_while_disconnected_leaks_no_watch() {
     let fixture = fixture("cut-off").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let node = PersistentWatcher::start(&client, &fixture.path).await;
-    let tree = below(&client, &fixture.path).await;
+    let tree = watch_recursive(&client, &fixture.path).await;
     proxy.refuse(true);
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
@@ -226,7 +226,7 @@ async fn github_1292_a_watcher_that_is_dropped_while_cut_off_leaves_no_watch() {
 
 /// CURATOR-729: a client that is closed while the watch is being set ends the watcher, and until then the attempts have pauses.
 #[tokio::test]
-async fn curator_729_a_closed_client_ends_a_watcher_that_is_being_set() {
+async fn curator_729_closing_client_stops_add_watch_retries() {
     let fake = FakeServer::start().await;
     let client = Client::connect(fake.addr.to_string()).await.unwrap();
     let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
@@ -234,52 +234,52 @@ async fn curator_729_a_closed_client_ends_a_watcher_that_is_being_set() {
         .unwrap();
     fake.set_rejected(Some((OpCode::ADD_WATCH, ErrorCode::THROTTLED_OP)));
     fake.expire_all();
-    let (begun, before) = (Instant::now(), fake.request_count(OpCode::ADD_WATCH));
+    let (start, before) = (Instant::now(), fake.request_count(OpCode::ADD_WATCH));
     let closed = async {
         let attempts = |fake: &FakeServer| fake.request_count(OpCode::ADD_WATCH) >= before + 5;
         fake.wait_until("five attempts", attempts).await;
-        let took = begun.elapsed();
+        let elapsed = start.elapsed();
         client.close().await.unwrap();
-        took
+        elapsed
     };
-    let (last, took) = tokio::join!(with_timeout(watcher.next()), closed);
-    assert!(took >= Duration::from_millis(80), "{took:?}");
+    let (last, elapsed) = tokio::join!(with_timeout(watcher.next()), closed);
+    assert!(elapsed >= Duration::from_millis(80), "{elapsed:?}");
     assert!(last.unwrap().unwrap_err().is_closed());
     assert!(with_timeout(watcher.next()).await.is_none());
 }
 
 #[tokio::test]
-async fn a_start_that_is_dropped_anywhere_leaves_no_watch() {
+async fn cancelled_start_leaks_no_watch() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
-    for way in drop_points(8) {
-        let start = PersistentWatcher::builder(&client, &fixture.path).recursive();
-        drop(drop_at(start.start(), way).await);
+    for drop_point in drop_points(8) {
+        let builder = PersistentWatcher::builder(&client, &fixture.path).recursive();
+        drop(drop_at(builder.start(), drop_point).await);
     }
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
-async fn a_wait_that_is_dropped_anywhere_loses_no_event() {
+async fn cancelled_next_loses_no_event() {
     let fixture = fixture("waits").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
-    let mut watcher = below(&client, &fixture.path).await;
+    let mut watcher = watch_recursive(&client, &fixture.path).await;
     // In the second round the watch has to be set in a new session.
     for round in 0..2 {
-        for way in drop_points(8) {
+        for drop_point in drop_points(8) {
             if round == 1 {
                 fixture.kill_session(&client).await;
             } else {
                 writer.set_data(&fixture.path, "").await.unwrap();
             }
-            let event = match drop_at(watcher.next(), way).await {
+            let event = match drop_at(watcher.next(), drop_point).await {
                 Some(event) => event.unwrap().unwrap(),
-                None => next(&mut watcher).await,
+                None => next_event(&mut watcher).await,
             };
             let expected = [EventKind::DataChanged, EventKind::Gap][round];
-            assert_eq!(event.kind, expected, "{way:?}");
+            assert_eq!(event.kind, expected, "{drop_point:?}");
         }
     }
     drop(watcher);
@@ -287,12 +287,12 @@ async fn a_wait_that_is_dropped_anywhere_loses_no_event() {
 }
 
 #[tokio::test]
-async fn nodes_that_may_not_be_read_are_not_told_of() {
+async fn unreadable_nodes_produce_no_events() {
     let fixture = fixture("acl").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
-    let mut watcher = below(&client, &fixture.path).await;
+    let mut watcher = watch_recursive(&client, &fixture.path).await;
     let secret = format!("{}/secret", fixture.path);
     let unreadable = Acl {
         perms: Perms(Perms::ALL.0 & !Perms::READ.0),
@@ -302,11 +302,11 @@ async fn nodes_that_may_not_be_read_are_not_told_of() {
     create.await.unwrap();
     writer.delete(&secret).await.unwrap();
     writer.set_data(&fixture.path, "").await.unwrap();
-    expect(&mut watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
+    assert_events(&mut watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
 }
 
 #[tokio::test]
-async fn a_server_without_persistent_watches_is_an_error_at_the_start() {
+async fn watcher_fails_when_server_lacks_persistent_watches() {
     let fake = FakeServer::start().await;
     let client = Client::connect(fake.addr.to_string()).await.unwrap();
     fake.set_rejected(Some((OpCode::ADD_WATCH, ErrorCode::UNIMPLEMENTED)));

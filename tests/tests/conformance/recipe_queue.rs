@@ -15,9 +15,9 @@ use zk_recipes::{
 };
 
 /// Long enough to find out that nothing comes.
-const BRIEFLY: Duration = Duration::from_millis(100);
+const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// After which time a consumer gives back what it has claimed ahead.
-const UNASKED: Duration = Duration::from_secs(1);
+const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `path` is that of the queue; what belongs to it begins with the same text.
 pub(super) async fn fixture(test: &str) -> RecipeFixture {
@@ -25,7 +25,7 @@ pub(super) async fn fixture(test: &str) -> RecipeFixture {
 }
 
 /// The next item.
-pub(super) async fn next(consumer: &mut QueueConsumer) -> Delivery {
+pub(super) async fn next_delivery(consumer: &mut QueueConsumer) -> Delivery {
     with_timeout(consumer.next())
         .await
         .expect("the stream goes on")
@@ -44,7 +44,7 @@ pub(super) async fn next_error(consumer: &mut QueueConsumer) -> Error {
 pub(super) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<String> {
     let mut taken = Vec::new();
     for _ in 0..count {
-        let delivery = next(consumer).await;
+        let delivery = next_delivery(consumer).await;
         taken.push(item_text(&delivery));
         with_timeout(delivery.ack()).await.unwrap();
     }
@@ -52,7 +52,7 @@ pub(super) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<Str
 }
 
 /// The children of a path, with everything that was done before, also by clients of other members of an ensemble.
-pub(super) async fn names(client: &Client, path: &str) -> Vec<String> {
+pub(super) async fn child_names(client: &Client, path: &str) -> Vec<String> {
     client.sync(path).await.unwrap();
     match client.get_children(path).await {
         Ok(children) => children.names,
@@ -62,16 +62,20 @@ pub(super) async fn names(client: &Client, path: &str) -> Vec<String> {
 }
 
 /// Waits until no claim, no receipt and no watch is left, and so many items.
-pub(super) async fn until_left(fixture: &RecipeFixture, client: &Client, items: usize) {
+pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, items: usize) {
     eventually(
         &format!("{items} items and nothing else"),
         WAIT_TIMEOUT,
         async || {
             let locks = format!("{}-locks", fixture.path);
-            for name in names(client, &locks).await {
+            for name in child_names(client, &locks).await {
                 // An expired session leaves an empty container, which the server deletes later.
                 let is_owner = name.starts_with("owner-");
-                if !is_owner || !names(client, &format!("{locks}/{name}")).await.is_empty() {
+                if !is_owner
+                    || !child_names(client, &format!("{locks}/{name}"))
+                        .await
+                        .is_empty()
+                {
                     return None;
                 }
             }
@@ -84,7 +88,7 @@ pub(super) async fn until_left(fixture: &RecipeFixture, client: &Client, items: 
 
 /// On several threads, because the answers to what is claimed together are then taken in any order.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_kind_has_its_order() {
+async fn each_queue_type_delivers_in_expected_order() {
     let fixture = fixture("order").await;
     let client = fixture.client().await;
     let path = |kind: &str| format!("{}/{kind}", fixture.path);
@@ -100,7 +104,7 @@ async fn each_kind_has_its_order() {
     assert_eq!(drain(&mut plain.consume(), 4).await, ["1", "2", "3", "4"]);
     assert!(plain.is_empty().await.unwrap());
 
-    let urgent = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
+    let priority_queue = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
     for (item, priority) in [
         ("e", i32::MAX),
         ("c", 5),
@@ -108,11 +112,11 @@ async fn each_kind_has_its_order() {
         ("b", -1),
         ("d", 5),
     ] {
-        with_timeout(urgent.put(item, priority).send())
+        with_timeout(priority_queue.put(item, priority).send())
             .await
             .unwrap();
     }
-    let mut consumer = urgent.consume();
+    let mut consumer = priority_queue.consume();
     for (item, priority) in [
         ("a", i32::MIN),
         ("b", -1),
@@ -120,7 +124,7 @@ async fn each_kind_has_its_order() {
         ("d", 5),
         ("e", i32::MAX),
     ] {
-        let delivery = next(&mut consumer).await;
+        let delivery = next_delivery(&mut consumer).await;
         assert_eq!(
             (item_text(&delivery).as_str(), delivery.priority()),
             (item, Some(priority))
@@ -128,31 +132,31 @@ async fn each_kind_has_its_order() {
         with_timeout(delivery.ack()).await.unwrap();
     }
 
-    let later = DistributedDelayQueue::new(&client, path("delay")).unwrap();
-    with_timeout(later.put("second", Duration::ZERO).send())
+    let delay_queue = DistributedDelayQueue::new(&client, path("delay")).unwrap();
+    with_timeout(delay_queue.put("second", Duration::ZERO).send())
         .await
         .unwrap();
     let due = SystemTime::now() + Duration::from_millis(400);
-    with_timeout(later.put_at("third", due).send())
+    with_timeout(delay_queue.put_at("third", due).send())
         .await
         .unwrap();
     let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
-    with_timeout(later.put_at("first", past).send())
+    with_timeout(delay_queue.put_at("first", past).send())
         .await
         .unwrap();
     assert_eq!(
-        drain(&mut later.consume(), 3).await,
+        drain(&mut delay_queue.consume(), 3).await,
         ["first", "second", "third"]
     );
     assert!(SystemTime::now() >= due, "delivered before its time");
 
-    let named = DistributedIdQueue::new(&client, path("id")).unwrap();
+    let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m/n|o")] {
-        with_timeout(named.put(item, id).send()).await.unwrap();
+        with_timeout(id_queue.put(item, id).send()).await.unwrap();
     }
-    let mut consumer = named.consume();
+    let mut consumer = id_queue.consume();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m_n_o")] {
-        let delivery = next(&mut consumer).await;
+        let delivery = next_delivery(&mut consumer).await;
         assert_eq!(
             (item_text(&delivery).as_str(), delivery.id()),
             (item, Some(id))
@@ -163,7 +167,7 @@ async fn each_kind_has_its_order() {
 
 /// An item that comes while others wait, and is more urgent, is the next one.
 #[tokio::test]
-async fn the_most_urgent_item_overtakes_those_that_wait() {
+async fn higher_priority_item_overtakes_queued_items() {
     let fixture = fixture("urgent").await;
     let client = fixture.client().await;
     let queue = DistributedPriorityQueue::new(&client, &fixture.path).unwrap();
@@ -173,14 +177,14 @@ async fn the_most_urgent_item_overtakes_those_that_wait() {
             .unwrap();
     }
     let mut consumer = queue.consume();
-    let slow = next(&mut consumer).await;
+    let slow = next_delivery(&mut consumer).await;
     with_timeout(queue.put("fire", 1).send()).await.unwrap();
-    assert_eq!(item_text(&next(&mut consumer).await), "fire");
+    assert_eq!(item_text(&next_delivery(&mut consumer).await), "fire");
     with_timeout(slow.ack()).await.unwrap();
 }
 
 #[tokio::test]
-async fn items_are_acknowledged_in_any_order() {
+async fn items_can_be_acked_out_of_order() {
     let fixture = fixture("any-order").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -190,29 +194,33 @@ async fn items_are_acknowledged_in_any_order() {
     let mut consumer = queue.consume();
     let mut held = Vec::new();
     for _ in 0..4 {
-        held.push(next(&mut consumer).await);
+        held.push(next_delivery(&mut consumer).await);
     }
     let [one, two, three, four] = <[_; 4]>::try_from(held).unwrap();
     with_timeout(three.ack()).await.unwrap();
     with_timeout(one.ack()).await.unwrap();
     assert_eq!(queue.len().await.unwrap(), 2);
     // Nobody else gets what is being worked on.
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
-    let mut other = theirs.consume();
-    assert!(tokio::time::timeout(BRIEFLY, other.next()).await.is_err());
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let mut other = other_queue.consume();
+    assert!(
+        tokio::time::timeout(SHORT_WAIT, other.next())
+            .await
+            .is_err()
+    );
     with_timeout(four.ack()).await.unwrap();
     drop(two);
     drop(consumer);
     assert_eq!(drain(&mut other, 1).await, ["2"]);
     drop(other);
-    drop((queue, theirs));
-    until_left(&fixture, &client, 0).await;
+    drop((queue, other_queue));
+    wait_remaining(&fixture, &client, 0).await;
 }
 
 /// What is dropped keeps its place: it comes again before those behind it, unless they are had already.
 /// Nobody waits for each, and all are out of the queue when `flush` returns; it tells if one was not.
 #[tokio::test]
-async fn items_are_acknowledged_in_the_background() {
+async fn flush_completes_background_acks_and_reports_failure() {
     let fixture = fixture("background-ack").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -222,14 +230,14 @@ async fn items_are_acknowledged_in_the_background() {
         .unwrap();
     let mut consumer = queue.consume();
     for item in 0..300 {
-        let delivery = next(&mut consumer).await;
+        let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), item.to_string());
         with_timeout(delivery.ack_in_background()).await;
     }
     with_timeout(queue.flush()).await.unwrap();
     assert!(queue.is_empty().await.unwrap());
     queue.put("another").await.unwrap();
-    let delivery = next(&mut consumer).await;
+    let delivery = next_delivery(&mut consumer).await;
     // An operator is faster.
     let node = format!("{}/{}", fixture.path, delivery.node());
     client.delete(&node).await.unwrap();
@@ -239,7 +247,7 @@ async fn items_are_acknowledged_in_the_background() {
 }
 
 #[tokio::test]
-async fn a_delivery_that_is_dropped_comes_again() {
+async fn dropped_delivery_is_redelivered() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -247,12 +255,12 @@ async fn a_delivery_that_is_dropped_comes_again() {
         .await
         .unwrap();
     let mut consumer = queue.consume();
-    let first = next(&mut consumer).await;
+    let first = next_delivery(&mut consumer).await;
     let node = first.node().to_owned();
     drop(first);
     let mut seen = BTreeSet::new();
     while seen.len() < 2 {
-        let delivery = next(&mut consumer).await;
+        let delivery = next_delivery(&mut consumer).await;
         if item_text(&delivery) == "1" {
             assert_eq!(delivery.node(), node);
         }
@@ -261,61 +269,71 @@ async fn a_delivery_that_is_dropped_comes_again() {
     }
     // Deliveries that outlive their consumer are given back too.
     with_timeout(queue.put("3").send()).await.unwrap();
-    let last = next(&mut consumer).await;
+    let last = next_delivery(&mut consumer).await;
     drop(consumer);
     drop(last);
     let mut consumer = queue.consume();
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
     drop((consumer, queue));
-    until_left(&fixture, &client, 0).await;
+    wait_remaining(&fixture, &client, 0).await;
 }
 
 /// CURATOR-56, CURATOR-224, CURATOR-250: neither longer names nor a lost id, priority or time, however often an item is put back.
 #[tokio::test]
-async fn curator_56_an_item_that_is_put_back_stays_what_it_is() {
+async fn curator_56_requeue_preserves_item_attributes() {
     let fixture = fixture("requeue").await;
     let client = fixture.client().await;
     let path = |kind: &str| format!("{}/{kind}", fixture.path);
-    let again = async |mut consumer: QueueConsumer, times: usize| {
+    let requeue_repeatedly = async |mut consumer: QueueConsumer, times: usize| {
         let mut first = None;
         for _ in 0..times {
-            let delivery = next(&mut consumer).await;
+            let delivery = next_delivery(&mut consumer).await;
             let node = delivery.node();
-            let said = (
+            let attributes = (
                 node.split_at(node.len() - 10).0.to_owned(),
                 delivery.id().map(str::to_owned),
                 delivery.priority(),
                 delivery.due(),
                 item_text(&delivery),
             );
-            assert_eq!(*first.get_or_insert_with(|| said.clone()), said);
+            assert_eq!(*first.get_or_insert_with(|| attributes.clone()), attributes);
             with_timeout(delivery.requeue()).await.unwrap();
         }
         first.unwrap()
     };
     let plain = DistributedQueue::new(&client, path("plain")).unwrap();
     with_timeout(plain.put("x").send()).await.unwrap();
-    assert_eq!(again(plain.consume(), 20).await.0, "queue-");
-    let named = DistributedIdQueue::new(&client, path("id")).unwrap();
-    with_timeout(named.put("x", "7").send()).await.unwrap();
+    assert_eq!(requeue_repeatedly(plain.consume(), 20).await.0, "queue-");
+    let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
+    with_timeout(id_queue.put("x", "7").send()).await.unwrap();
     assert_eq!(
-        again(named.consume(), testkit::scaled(20, 1000))
+        requeue_repeatedly(id_queue.consume(), testkit::scaled(20, 1000))
             .await
             .1
             .as_deref(),
         Some("7")
     );
-    let urgent = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
-    with_timeout(urgent.put("x", -7).send()).await.unwrap();
-    assert_eq!(again(urgent.consume(), 20).await.2, Some(-7));
-    let later = DistributedDelayQueue::new(&client, path("delay")).unwrap();
+    let priority_queue = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
+    with_timeout(priority_queue.put("x", -7).send())
+        .await
+        .unwrap();
+    assert_eq!(
+        requeue_repeatedly(priority_queue.consume(), 20).await.2,
+        Some(-7)
+    );
+    let delay_queue = DistributedDelayQueue::new(&client, path("delay")).unwrap();
     let due = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
-    with_timeout(later.put_at("x", due).send()).await.unwrap();
-    assert_eq!(again(later.consume(), 20).await.3, Some(due));
+    with_timeout(delay_queue.put_at("x", due).send())
+        .await
+        .unwrap();
+    assert_eq!(
+        requeue_repeatedly(delay_queue.consume(), 20).await.3,
+        Some(due)
+    );
 }
 
 #[tokio::test]
-async fn an_item_that_is_put_back_comes_behind_the_others() {
+async fn requeued_item_moves_to_back_of_queue() {
     let fixture = fixture("behind").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -323,7 +341,7 @@ async fn an_item_that_is_put_back_comes_behind_the_others() {
         .await
         .unwrap();
     let mut consumer = queue.consume();
-    with_timeout(next(&mut consumer).await.requeue())
+    with_timeout(next_delivery(&mut consumer).await.requeue())
         .await
         .unwrap();
     assert_eq!(drain(&mut consumer, 3).await, ["2", "3", "1"]);
@@ -331,24 +349,24 @@ async fn an_item_that_is_put_back_comes_behind_the_others() {
 
 /// What is set aside is in a queue of its own, with its id.
 #[tokio::test]
-async fn what_is_set_aside_can_be_taken_there() {
+async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
     let fixture = fixture("aside").await;
     let client = fixture.client().await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     with_timeout(queue.put("bad", "7").send()).await.unwrap();
     let mut consumer = queue.consume();
-    with_timeout(next(&mut consumer).await.dead_letter())
+    with_timeout(next_delivery(&mut consumer).await.dead_letter())
         .await
         .unwrap();
     assert!(queue.is_empty().await.unwrap());
-    let aside = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
-    let seen = aside.peek_many(2).await.unwrap();
+    let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
+    let seen = dead_letters.peek_many(2).await.unwrap();
     assert_eq!(seen.len(), 1);
     assert_eq!(
         (&*seen[0].data, seen[0].id.as_deref()),
         (&b"bad"[..], Some("7"))
     );
-    let delivery = next(&mut aside.consume()).await;
+    let delivery = next_delivery(&mut dead_letters.consume()).await;
     assert_eq!(
         (item_text(&delivery).as_str(), delivery.id()),
         ("bad", Some("7"))
@@ -358,7 +376,7 @@ async fn what_is_set_aside_can_be_taken_there() {
 
 /// Somebody else's nodes in the queue: what cannot be read is moved out of the way and told, what has another name stays.
 #[tokio::test]
-async fn items_that_cannot_be_read_hold_up_nobody() {
+async fn malformed_item_does_not_block_queue() {
     let fixture = fixture("unreadable").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -385,9 +403,9 @@ async fn items_that_cannot_be_read_hold_up_nobody() {
         assert_eq!(node, "queue-0");
         assert_eq!(drain(&mut consumer, 1).await, ["good"]);
         assert_eq!(fixture.children(&client).await, ["README"]);
-        let aside = format!("{}-aside", fixture.path);
-        let moved = names(&client, &aside).await;
-        let moved = format!("{aside}/{}", moved[0]);
+        let dead_letters = format!("{}-aside", fixture.path);
+        let moved = child_names(&client, &dead_letters).await;
+        let moved = format!("{dead_letters}/{}", moved[0]);
         assert_eq!(client.get_data(&moved).await.unwrap().data, "plain text");
         client.delete(&moved).await.unwrap();
         client.delete(&stray).await.unwrap();
@@ -395,15 +413,19 @@ async fn items_that_cannot_be_read_hold_up_nobody() {
 }
 
 /// A node with three items, as Java's `putMulti` makes it.
-const THREE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
+const THREE_ITEM_NODE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
 
 #[tokio::test]
-async fn of_several_items_in_a_node_only_the_rest_comes_again() {
+async fn multi_item_node_redelivers_only_unacked_items() {
     let fixture = fixture("several").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     let node = format!("{}/queue-0000000000", fixture.path);
-    client.create(&node, THREE).with_parents().await.unwrap();
+    client
+        .create(&node, THREE_ITEM_NODE)
+        .with_parents()
+        .await
+        .unwrap();
     for (count, expected) in [(0, &[][..]), (2, &["x", "y"]), (9, &["x", "y", "z"])] {
         let seen = queue.peek_many(count).await.unwrap();
         let seen: Vec<_> = seen.into_iter().map(|item| item.data).collect();
@@ -411,9 +433,9 @@ async fn of_several_items_in_a_node_only_the_rest_comes_again() {
     }
     let mut consumer = queue.consume();
     let (x, y, z) = (
-        next(&mut consumer).await,
-        next(&mut consumer).await,
-        next(&mut consumer).await,
+        next_delivery(&mut consumer).await,
+        next_delivery(&mut consumer).await,
+        next_delivery(&mut consumer).await,
     );
     assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
     with_timeout(y.ack()).await.unwrap();
@@ -422,26 +444,30 @@ async fn of_several_items_in_a_node_only_the_rest_comes_again() {
     assert_eq!(fixture.children(&client).await.len(), 2);
     // Its process dies with the last one.
     fixture.kill_session(&client).await;
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
-    let mut consumer = theirs.consume();
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let mut consumer = other_queue.consume();
     let mut rest = drain(&mut consumer, 2).await;
     rest.sort();
     assert_eq!(rest, ["x", "z"]);
     assert!(with_timeout(z.ack()).await.unwrap_err().is_lost());
-    assert!(theirs.is_empty().await.unwrap());
+    assert!(other_queue.is_empty().await.unwrap());
 }
 
 /// Items that were taken out of the queue before somebody works on them are lost with their process, and not otherwise: neither a user who
 /// does something else for a while nor one who stops taking items loses any.
 #[tokio::test]
-async fn a_consumer_that_takes_items_first_loses_none_by_itself() {
+async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
     let fixture = fixture("at-most-once").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     let node = format!("{}/queue-0000000000", fixture.path);
-    client.create(&node, THREE).with_parents().await.unwrap();
+    client
+        .create(&node, THREE_ITEM_NODE)
+        .with_parents()
+        .await
+        .unwrap();
     let mut consumer = queue.consume_at_most_once();
-    let first = next(&mut consumer).await;
+    let first = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&first), "x");
     assert!(first.watcher().is_none());
     assert!(
@@ -449,34 +475,34 @@ async fn a_consumer_that_takes_items_first_loses_none_by_itself() {
         "taken before it is worked on"
     );
     // Longer than a consumer keeps what it has claimed ahead.
-    tokio::time::sleep(2 * UNASKED).await;
+    tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
     assert_eq!(drain(&mut consumer, 1).await, ["y"]);
     assert_eq!(drain(&mut consumer, 1).await, ["z"]);
     // Nobody waits any more when the item comes.
     assert!(
-        tokio::time::timeout(BRIEFLY, consumer.next())
+        tokio::time::timeout(SHORT_WAIT, consumer.next())
             .await
             .is_err()
     );
     with_timeout(queue.put("late").send()).await.unwrap();
     drop(consumer);
     let mut consumer = queue.consume_at_most_once();
-    let late = next(&mut consumer).await;
+    let late = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&late), "late");
     with_timeout(late.requeue()).await.unwrap();
-    let late = next(&mut consumer).await;
+    let late = next_delivery(&mut consumer).await;
     assert_eq!(with_timeout(late.run(async { 7 })).await.unwrap(), 7);
     with_timeout(late.ack()).await.unwrap();
     drop((consumer, queue, first));
-    until_left(&fixture, &client, 0).await;
+    wait_remaining(&fixture, &client, 0).await;
 }
 
 /// Producers wait while the queue is full, and none of them is forgotten.
 #[tokio::test]
-async fn a_queue_that_is_full_holds_up_its_producers() {
+async fn full_queue_applies_backpressure_to_producers() {
     const LIMIT: usize = 5;
     const PRODUCERS: usize = 4;
-    const EACH: usize = 25;
+    const ITEMS_PER_PRODUCER: usize = 25;
     let fixture = fixture("full").await;
     let mut producers = JoinSet::new();
     for producer in 0..PRODUCERS {
@@ -484,7 +510,7 @@ async fn a_queue_that_is_full_holds_up_its_producers() {
         let queue = DistributedQueue::builder(&client, &fixture.path).max_items(LIMIT as u32);
         let queue = queue.build().unwrap();
         producers.spawn(async move {
-            for number in 0..EACH {
+            for number in 0..ITEMS_PER_PRODUCER {
                 let item = format!("{producer}-{number}");
                 // The background has the same limit.
                 if producer == 0 {
@@ -509,16 +535,16 @@ async fn a_queue_that_is_full_holds_up_its_producers() {
         "{full} items"
     );
     let mut consumer = queue.consume();
-    let taken: BTreeSet<_> = drain(&mut consumer, PRODUCERS * EACH)
+    let taken: BTreeSet<_> = drain(&mut consumer, PRODUCERS * ITEMS_PER_PRODUCER)
         .await
         .into_iter()
         .collect();
-    assert_eq!(taken.len(), PRODUCERS * EACH);
+    assert_eq!(taken.len(), PRODUCERS * ITEMS_PER_PRODUCER);
     while let Some(done) = with_timeout(producers.join_next()).await {
         done.unwrap();
     }
     drop((consumer, queue));
-    until_left(&fixture, &client, 0).await;
+    wait_remaining(&fixture, &client, 0).await;
 
     let small = DistributedQueue::builder(&client, &fixture.path)
         .max_items(1)
@@ -533,7 +559,7 @@ async fn a_queue_that_is_full_holds_up_its_producers() {
 
 /// Items in the background go into whatever room there is: they do not wait until all of them fit at once, which may never be.
 #[tokio::test]
-async fn the_background_fills_a_queue_that_somebody_is_at_work_on() {
+async fn background_puts_progress_when_queue_is_partly_full() {
     let fixture = fixture("full-background").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::builder(&client, &fixture.path)
@@ -542,7 +568,7 @@ async fn the_background_fills_a_queue_that_somebody_is_at_work_on() {
         .unwrap();
     with_timeout(queue.put("long work").send()).await.unwrap();
     let mut consumer = queue.consume();
-    let long = next(&mut consumer).await;
+    let long = next_delivery(&mut consumer).await;
     for number in 0..8 {
         with_timeout(queue.put(number.to_string()).in_background())
             .await
@@ -558,7 +584,7 @@ async fn the_background_fills_a_queue_that_somebody_is_at_work_on() {
 
 /// One item that is refused takes no others with it, though many share a transaction.
 #[tokio::test]
-async fn an_item_that_is_refused_in_the_background_is_told_and_harms_no_other() {
+async fn rejected_background_put_is_reported_without_failing_batch() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
@@ -586,7 +612,7 @@ async fn an_item_that_is_refused_in_the_background_is_told_and_harms_no_other() 
 
 /// Items that somebody is at work on are not removed.
 #[tokio::test]
-async fn items_are_removed_by_their_id() {
+async fn remove_by_id_skips_claimed_items() {
     let fixture = fixture("remove").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
@@ -596,48 +622,48 @@ async fn items_are_removed_by_their_id() {
     let first = queue.peek().await.unwrap().unwrap();
     assert_eq!((&*first.data, first.id.as_deref()), (&b"1"[..], Some("a")));
     let mut consumer = queue.consume();
-    let held = next(&mut consumer).await;
-    let theirs = DistributedIdQueue::new(&other, &fixture.path).unwrap();
-    assert_eq!(with_timeout(theirs.remove("a")).await.unwrap(), 2);
-    assert_eq!(with_timeout(theirs.remove("a")).await.unwrap(), 0);
-    assert_eq!(with_timeout(theirs.remove("nobody")).await.unwrap(), 0);
+    let held = next_delivery(&mut consumer).await;
+    let other_queue = DistributedIdQueue::new(&other, &fixture.path).unwrap();
+    assert_eq!(with_timeout(other_queue.remove("a")).await.unwrap(), 2);
+    assert_eq!(with_timeout(other_queue.remove("a")).await.unwrap(), 0);
+    assert_eq!(with_timeout(other_queue.remove("nobody")).await.unwrap(), 0);
     with_timeout(held.ack()).await.unwrap();
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
 }
 
 /// A consumer that nobody asks for items claims none, however fast its user was before.
 #[tokio::test]
-async fn a_consumer_that_is_not_asked_is_quiet() {
+async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let fixture = fixture("quiet").await;
     let client = fixture.client().await;
     let proxy = fixture.server.proxy().await;
-    let ours = proxy.client(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&ours, &fixture.path).unwrap();
+    let proxied = proxy.client(LONG_SESSION).await;
+    let queue = DistributedQueue::new(&proxied, &fixture.path).unwrap();
     let items: Vec<_> = (0..300).map(|number| number.to_string()).collect();
     with_timeout(queue.put_all(&items).send()).await.unwrap();
     let mut consumer = queue.consume();
     drain(&mut consumer, 100).await;
-    stable_request_count(&ours, &proxy).await;
+    stable_request_count(&proxied, &proxy).await;
     // What was claimed ahead is given back, and nothing is claimed instead.
     let claims = format!("{}-locks", fixture.path);
     eventually("no claims", WAIT_TIMEOUT, async || {
-        let claims = names(&client, &claims).await;
+        let claims = child_names(&client, &claims).await;
         claims
             .iter()
             .all(|name| name.starts_with("receipt"))
             .then_some(())
     })
     .await;
-    let before = stable_request_count(&ours, &proxy).await;
-    tokio::time::sleep(2 * UNASKED).await;
-    let after = stable_request_count(&ours, &proxy).await;
+    let before = stable_request_count(&proxied, &proxy).await;
+    tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
+    let after = stable_request_count(&proxied, &proxy).await;
     assert_eq!(after, before, "an idle consumer sent requests");
     assert_eq!(drain(&mut consumer, 200).await, items[100..]);
 }
 
 /// Several clients, and two consumers of one client: each item goes to one of them, and is acknowledged once.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_consumers_share_a_queue() {
+async fn concurrent_consumers_receive_each_item_once() {
     let items: usize = testkit::scaled(300, 1_500);
     let fixture = fixture("many").await;
     let client = fixture.client().await;
@@ -651,9 +677,9 @@ async fn many_consumers_share_a_queue() {
     assert_eq!(queue.len().await.unwrap() as usize, items);
     let (done, mut taken) = tokio::sync::mpsc::unbounded_channel();
     let mut consumers = JoinSet::new();
-    for of_one_client in [1, 1, 2] {
+    for consumer_count in [1, 1, 2] {
         let client = fixture.client().await;
-        for _ in 0..of_one_client {
+        for _ in 0..consumer_count {
             let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
             let done = done.clone();
             consumers.spawn(async move {
@@ -677,19 +703,19 @@ async fn many_consumers_share_a_queue() {
     consumers.shutdown().await;
     assert!(taken.try_recv().is_err());
     drop(queue);
-    until_left(&fixture, &client, 0).await;
+    wait_remaining(&fixture, &client, 0).await;
 }
 
 /// A client that is closed ends the stream, whatever its consumer was waiting for.
 #[tokio::test]
-async fn a_client_that_is_closed_ends_the_stream() {
+async fn closing_client_ends_stream_and_releases_claims() {
     let fixture = fixture("closed").await;
     let other = fixture.client().await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     with_timeout(queue.put("held").send()).await.unwrap();
     let mut consumer = queue.consume();
-    let held = next(&mut consumer).await;
+    let held = next_delivery(&mut consumer).await;
     let (ended, closed) = tokio::join!(
         with_timeout(async {
             while let Some(next) = consumer.next().await {
@@ -715,5 +741,5 @@ async fn a_client_that_is_closed_ends_the_stream() {
     let queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     assert_eq!(drain(&mut queue.consume(), 1).await, ["held"]);
     drop(queue);
-    until_left(&fixture, &other, 0).await;
+    wait_remaining(&fixture, &other, 0).await;
 }

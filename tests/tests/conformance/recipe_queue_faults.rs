@@ -13,16 +13,20 @@ use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
 use zk_recipes::{DistributedIdQueue, DistributedQueue};
 
-use super::recipe_queue::{drain, fixture, names, next, until_left};
+use super::recipe_queue::{child_names, drain, fixture, next_delivery, wait_remaining};
 
 /// Everything that can be done with items, one after the other, on a path of its own. Looks past the network whether each was done once.
-async fn one_of_everything(client: &Client, witness: &Client, path: &str) {
-    let count = async |below: &str| names(witness, &format!("{path}{below}")).await.len();
+async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
+    let count = async |suffix: &str| {
+        child_names(observer, &format!("{path}{suffix}"))
+            .await
+            .len()
+    };
     let queue = DistributedIdQueue::new(client, path).unwrap();
     with_timeout(queue.put("1", "one").send()).await.unwrap();
     assert_eq!(count("").await, 1, "put once");
     let mut consumer = queue.consume();
-    let delivery = next(&mut consumer).await;
+    let delivery = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&delivery), "1");
     with_timeout(delivery.requeue()).await.unwrap();
     assert_eq!(count("").await, 1, "put back once");
@@ -33,7 +37,7 @@ async fn one_of_everything(client: &Client, witness: &Client, path: &str) {
         .unwrap();
     with_timeout(queue.flush()).await.unwrap();
     assert_eq!(count("").await, 1, "put once");
-    with_timeout(next(&mut consumer).await.dead_letter())
+    with_timeout(next_delivery(&mut consumer).await.dead_letter())
         .await
         .unwrap();
     assert_eq!(
@@ -47,30 +51,30 @@ async fn one_of_everything(client: &Client, witness: &Client, path: &str) {
     assert_eq!(count("").await, 0, "removed");
     with_timeout(queue.put("4", "four").send()).await.unwrap();
     let mut consumer = queue.consume_at_most_once();
-    assert_eq!(item_text(&next(&mut consumer).await), "4");
+    assert_eq!(item_text(&next_delivery(&mut consumer).await), "4");
     assert_eq!(count("").await, 0, "taken");
 }
 
 /// R3, R5: each request of everything that can be done loses its connection once, before or after it reached the server.
 #[tokio::test]
-async fn each_request_may_lose_its_connection() {
+async fn operations_apply_once_despite_disconnect_at_any_request() {
     let fixture = fixture("each-request").await;
-    let witness = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    one_of_everything(&client, &witness, &format!("{}/first", fixture.path)).await;
+    run_all_operations(&client, &observer, &format!("{}/first", fixture.path)).await;
     let mut counts = BTreeMap::<u32, (OpCode, usize)>::new();
     for op in proxy.requests() {
         counts.entry(op.0.cast_unsigned()).or_insert((op, 0)).1 += 1;
     }
-    let never_cut = [OpCode::PING, OpCode::CREATE_SESSION, OpCode::CLOSE_SESSION];
-    counts.retain(|_, (op, _)| !never_cut.contains(op));
+    let excluded = [OpCode::PING, OpCode::CREATE_SESSION, OpCode::CLOSE_SESSION];
+    counts.retain(|_, (op, _)| !excluded.contains(op));
     for (op, count) in counts.into_values() {
         for nth in 1..=count {
-            for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-                println!("{op} {nth} {reach:?}");
-                let path = format!("{}/{op}-{nth}-{reach:?}", fixture.path).replace(' ', "");
-                proxy.disconnect_at_request(op, nth, reach);
-                one_of_everything(&client, &witness, &path).await;
+            for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+                println!("{op} {nth} {fate:?}");
+                let path = format!("{}/{op}-{nth}-{fate:?}", fixture.path).replace(' ', "");
+                proxy.disconnect_at_request(op, nth, fate);
+                run_all_operations(&client, &observer, &path).await;
                 proxy.heal();
             }
         }
@@ -79,16 +83,16 @@ async fn each_request_may_lose_its_connection() {
 
 /// Two consumers of one client have one session, and a claim of it is not the claim of both.
 #[tokio::test]
-async fn consumers_of_one_client_do_not_share_a_claim() {
+async fn consumers_on_same_client_do_not_share_claim() {
     let fixture = fixture("one-client").await;
-    let witness = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for round in 0..24 {
         let path = format!("{}/{round}", fixture.path);
         let queue = DistributedQueue::new(&client, &path).unwrap();
         with_timeout(queue.put("1").send()).await.unwrap();
-        let reach = [RequestFate::Withheld, RequestFate::Delivered][round % 2];
-        proxy.disconnect_at_request(OpCode::MULTI, 1 + round / 2 % 3, reach);
+        let fate = [RequestFate::Withheld, RequestFate::Delivered][round % 2];
+        proxy.disconnect_at_request(OpCode::MULTI, 1 + round / 2 % 3, fate);
         let (mut one, mut two) = (queue.consume(), queue.consume());
         // Both try it at once, and the one that has it keeps it for a while.
         let (first, second) = tokio::join!(
@@ -102,7 +106,7 @@ async fn consumers_of_one_client_do_not_share_a_claim() {
         drop((first, second, one, two));
         proxy.heal();
         eventually("no claims", WAIT_TIMEOUT, async || {
-            let claims = names(&witness, &format!("{path}-locks")).await;
+            let claims = child_names(&observer, &format!("{path}-locks")).await;
             claims
                 .iter()
                 .all(|name| name.starts_with("receipt"))
@@ -114,10 +118,10 @@ async fn consumers_of_one_client_do_not_share_a_claim() {
 
 /// R14: the item of a consumer whose process dies, at whatever step, goes to another one, and to nobody before the session is over.
 #[tokio::test]
-async fn fs_r14_the_items_of_a_consumer_that_dies_are_delivered_again() {
+async fn fs_r14_items_are_redelivered_after_consumer_crash() {
     let fixture = fixture("dies").await;
     let other = fixture.client().await;
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     for killed in [false, true] {
         let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
         let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -125,7 +129,10 @@ async fn fs_r14_the_items_of_a_consumer_that_dies_are_delivered_again() {
             .await
             .unwrap();
         let mut consumer = queue.consume();
-        let (one, two) = (next(&mut consumer).await, next(&mut consumer).await);
+        let (one, two) = (
+            next_delivery(&mut consumer).await,
+            next_delivery(&mut consumer).await,
+        );
         let work = tokio::spawn(async move { one.run(std::future::pending::<()>()).await });
         if killed {
             fixture.kill_session(&client).await;
@@ -134,28 +141,34 @@ async fn fs_r14_the_items_of_a_consumer_that_dies_are_delivered_again() {
             proxy.stall(Direction::ToServer, true);
             proxy.stall(Direction::ToClient, true);
         }
-        let mut consumer = theirs.consume();
-        let mut again = vec![next(&mut consumer).await, next(&mut consumer).await];
-        again.sort_by_key(item_text);
-        assert_eq!(again.iter().map(item_text).collect::<Vec<_>>(), ["1", "2"]);
+        let mut consumer = other_queue.consume();
+        let mut redelivered = vec![
+            next_delivery(&mut consumer).await,
+            next_delivery(&mut consumer).await,
+        ];
+        redelivered.sort_by_key(item_text);
+        assert_eq!(
+            redelivered.iter().map(item_text).collect::<Vec<_>>(),
+            ["1", "2"]
+        );
         if !killed {
             assert!(work.is_finished(), "it works beside the next one");
         }
         with_timeout(work).await.unwrap().unwrap_err();
         proxy.heal();
-        let late = with_timeout(two.ack()).await.unwrap_err();
-        assert!(late.is_lost(), "{late}");
-        for delivery in again {
+        let error = with_timeout(two.ack()).await.unwrap_err();
+        assert!(error.is_lost(), "{error}");
+        for delivery in redelivered {
             with_timeout(delivery.ack()).await.unwrap();
         }
     }
-    drop(theirs);
-    until_left(&fixture, &other, 0).await;
+    drop(other_queue);
+    wait_remaining(&fixture, &other, 0).await;
 }
 
 /// The last handles of a client are dropped while it has items: its session ends, and the items are free.
 #[tokio::test]
-async fn fs_r14_a_client_that_is_dropped_leaves_its_items_to_others() {
+async fn fs_r14_items_are_redelivered_after_client_is_dropped() {
     let fixture = fixture("client-dropped").await;
     let other = fixture.client().await;
     let client = fixture.client().await;
@@ -164,50 +177,54 @@ async fn fs_r14_a_client_that_is_dropped_leaves_its_items_to_others() {
         .await
         .unwrap();
     let mut consumer = queue.consume();
-    let held = next(&mut consumer).await;
+    let held = next_delivery(&mut consumer).await;
     drop((client, queue, consumer, held));
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
-    let mut all = drain(&mut theirs.consume(), 2).await;
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let mut all = drain(&mut other_queue.consume(), 2).await;
     all.sort();
     assert_eq!(all, ["1", "2"]);
-    drop(theirs);
-    until_left(&fixture, &other, 0).await;
+    drop(other_queue);
+    wait_remaining(&fixture, &other, 0).await;
 }
 
 /// CURATOR-623: also one that had nothing to do, and one whose session ended meanwhile.
 #[tokio::test]
-async fn curator_623_a_consumer_that_was_cut_off_hears_of_new_items() {
+async fn curator_623_consumer_receives_new_items_after_reconnect() {
     let fixture = fixture("cut-off").await;
     let other = fixture.client().await;
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     let mut consumer = queue.consume();
-    for session_ends in [false, true] {
-        with_timeout(theirs.put("before").send()).await.unwrap();
+    for expire_session in [false, true] {
+        with_timeout(other_queue.put("before").send())
+            .await
+            .unwrap();
         assert_eq!(drain(&mut consumer, 1).await, ["before"]);
         proxy.refuse(true);
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
-        if session_ends {
+        if expire_session {
             fixture.kill_session(&client).await;
         }
-        with_timeout(theirs.put("meanwhile").send()).await.unwrap();
+        with_timeout(other_queue.put("meanwhile").send())
+            .await
+            .unwrap();
         proxy.refuse(false);
         assert_eq!(drain(&mut consumer, 1).await, ["meanwhile"]);
-        with_timeout(theirs.put("after").send()).await.unwrap();
+        with_timeout(other_queue.put("after").send()).await.unwrap();
         assert_eq!(drain(&mut consumer, 1).await, ["after"]);
     }
 }
 
 /// CURATOR-308, R20: an operator deletes the queue under its consumers, with the paths beside it. New items have the names of old ones then.
 #[tokio::test]
-async fn curator_308_a_queue_that_is_deleted_under_its_consumers_is_made_again() {
+async fn curator_308_consumer_recovers_when_queue_is_deleted() {
     let fixture = fixture("path-gone").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    let theirs = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     let mut consumer = queue.consume();
     let delete_all = async || {
         for path in [fixture.path.clone(), format!("{}-locks", fixture.path)] {
@@ -215,26 +232,26 @@ async fn curator_308_a_queue_that_is_deleted_under_its_consumers_is_made_again()
             with_timeout(delete.send()).await.unwrap();
         }
     };
-    for cut_off in [false, true, true] {
-        with_timeout(theirs.put_all(["1", "2"]).send())
+    for disconnect in [false, true, true] {
+        with_timeout(other_queue.put_all(["1", "2"]).send())
             .await
             .unwrap();
-        let held = next(&mut consumer).await;
+        let held = next_delivery(&mut consumer).await;
         assert_eq!(drain(&mut consumer, 1).await, ["2"]);
         delete_all().await;
-        let late = with_timeout(held.ack()).await.unwrap_err();
-        assert!(late.is_lost(), "{late}");
-        with_timeout(theirs.put_all(["3", "4"]).send())
+        let error = with_timeout(held.ack()).await.unwrap_err();
+        assert!(error.is_lost(), "{error}");
+        with_timeout(other_queue.put_all(["3", "4"]).send())
             .await
             .unwrap();
         assert_eq!(drain(&mut consumer, 2).await, ["3", "4"]);
-        if cut_off {
+        if disconnect {
             proxy.refuse(true);
             proxy.disconnect_all();
             wait_state(&client, |state| !state.is_connected()).await;
         }
         delete_all().await;
-        with_timeout(theirs.put_all(["5", "6"]).send())
+        with_timeout(other_queue.put_all(["5", "6"]).send())
             .await
             .unwrap();
         proxy.refuse(false);
@@ -245,12 +262,12 @@ async fn curator_308_a_queue_that_is_deleted_under_its_consumers_is_made_again()
 
 /// R6: every call is dropped at each of its await points, before and after the answer has come. An item is there once, or is done.
 #[tokio::test]
-async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
+async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let fixture = fixture("dropped-anywhere").await;
     let client = fixture.client().await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
-    let aside = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
-    let left = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
+    let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
+    let len = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
     // Whether a call was dropped before it was done, in each way.
     macro_rules! sweep {
         ($call:expr, $then:expr) => {
@@ -269,20 +286,20 @@ async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
     }
     let drain_all = async || {
         let mut consumer = queue.consume();
-        while left(&queue).await > 0 {
+        while len(&queue).await > 0 {
             drain(&mut consumer, 1).await;
         }
     };
     sweep!(queue.put("1", "a").send(), async {
         // What was sent is done before this is answered.
-        let there = left(&queue).await;
-        assert!(there <= 1, "{there} of one item");
+        let queued = len(&queue).await;
+        assert!(queued <= 1, "{queued} of one item");
         drain_all().await;
     });
     sweep!(queue.put("1", "a").in_background(), async {
         with_timeout(queue.flush()).await.unwrap();
-        let there = left(&queue).await;
-        assert!(there <= 1, "{there} of one item");
+        let queued = len(&queue).await;
+        assert!(queued <= 1, "{queued} of one item");
         drain_all().await;
     });
     let mut consumer = queue.consume();
@@ -291,35 +308,35 @@ async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
     drop(consumer);
     drain_all().await;
     // The item is done, or comes again.
-    for end in 0..3 {
+    for action in 0..3 {
         let mut consumer = queue.consume();
         for polls in 0.. {
-            let mut cut = false;
-            for way in [DropPoint::AfterPoll(polls), DropPoint::OnWake(polls)] {
+            let mut cancelled = false;
+            for drop_point in [DropPoint::AfterPoll(polls), DropPoint::OnWake(polls)] {
                 with_timeout(queue.put("1", "a").send()).await.unwrap();
-                let delivery = next(&mut consumer).await;
-                let ending = async {
-                    match end {
+                let delivery = next_delivery(&mut consumer).await;
+                let settle = async {
+                    match action {
                         0 => delivery.ack().await,
                         1 => delivery.requeue().await,
                         _ => delivery.dead_letter().await,
                     }
                 };
-                cut |= with_timeout(drop_at(ending, way)).await.is_none();
-                let (there, moved) = (left(&queue).await, left(&aside).await);
-                match end {
-                    0 => assert!(there <= 1),
-                    1 => assert_eq!(there, 1),
-                    _ => assert_eq!(there + moved, 1),
+                cancelled |= with_timeout(drop_at(settle, drop_point)).await.is_none();
+                let (queued, moved) = (len(&queue).await, len(&dead_letters).await);
+                match action {
+                    0 => assert!(queued <= 1),
+                    1 => assert_eq!(queued, 1),
+                    _ => assert_eq!(queued + moved, 1),
                 }
-                if there > 0 {
+                if queued > 0 {
                     assert_eq!(drain(&mut consumer, 1).await, ["1"]);
                 }
                 if moved > 0 {
-                    assert_eq!(drain(&mut aside.consume(), 1).await, ["1"]);
+                    assert_eq!(drain(&mut dead_letters.consume(), 1).await, ["1"]);
                 }
             }
-            if !cut {
+            if !cancelled {
                 break;
             }
         }
@@ -330,8 +347,8 @@ async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
             queue.remove("a").await.unwrap()
         },
         async {
-            let there = left(&queue).await;
-            assert!(there <= 1, "{there} of one item");
+            let queued = len(&queue).await;
+            assert!(queued <= 1, "{queued} of one item");
             drain_all().await;
         }
     );
@@ -342,83 +359,87 @@ async fn what_is_dropped_anywhere_loses_no_item_and_doubles_none() {
         let _ = drop_at(consumer.next(), DropPoint::AfterPoll(1)).await;
     }
     assert_eq!(drain(&mut queue.consume(), 20).await.len(), 20);
-    drop((queue, aside));
-    until_left(&fixture, &client, 0).await;
+    drop((queue, dead_letters));
+    wait_remaining(&fixture, &client, 0).await;
 }
 
 /// R14: connections are cut, replies are lost and sessions end, while several clients work on one queue, each with two consumers.
 #[tokio::test]
-async fn fs_r14_each_item_is_done_once_in_any_weather() {
+async fn fs_r14_each_item_is_acked_once_under_random_faults() {
     let seed = testkit::seed();
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let fixture = fixture("weather").await;
-    let witness = fixture.client().await;
-    let queue = DistributedQueue::new(&witness, &fixture.path).unwrap();
+    let observer = fixture.client().await;
+    let queue = DistributedQueue::new(&observer, &fixture.path).unwrap();
     let items: BTreeSet<_> = (0..testkit::scaled(150, 600))
         .map(|number| number.to_string())
         .collect();
     with_timeout(queue.put_all(&items).send()).await.unwrap();
-    let book = SharedLedger::default();
-    let (mut workers, mut networks) = (JoinSet::new(), Vec::new());
+    let ledger = SharedLedger::default();
+    let (mut workers, mut clients) = (JoinSet::new(), Vec::new());
     for _ in 0..3 {
         let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
         let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
         for _ in 0..2 {
-            let longest = Duration::from_millis(20);
+            let max_work_time = Duration::from_millis(20);
             workers.spawn(run_consumer(
                 queue.consume(),
-                book.clone(),
-                random.fork(),
-                longest,
+                ledger.clone(),
+                rng.fork(),
+                max_work_time,
             ));
         }
-        networks.push((client, proxy));
+        clients.push((client, proxy));
     }
     // On a slow machine the faults can come faster than anybody gets anything done, so they end at last.
-    let calm = tokio::time::Instant::now() + WAIT_TIMEOUT;
-    let deadline = calm + WAIT_TIMEOUT;
+    let faults_end = tokio::time::Instant::now() + WAIT_TIMEOUT;
+    let deadline = faults_end + WAIT_TIMEOUT;
     while !queue.is_empty().await.unwrap() {
         assert!(
             tokio::time::Instant::now() < deadline,
             "items are left: {:?}",
-            book.lock()
+            ledger.lock()
         );
         if let Some(ended) = workers.try_join_next() {
             ended.unwrap();
             panic!("a stream has ended");
         }
-        if tokio::time::Instant::now() > calm {
-            networks.iter().for_each(|(_, proxy)| proxy.heal());
+        if tokio::time::Instant::now() > faults_end {
+            clients.iter().for_each(|(_, proxy)| proxy.heal());
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }
-        let (client, proxy) = &networks[random.usize(..networks.len())];
-        let op = [OpCode::MULTI, OpCode::EXISTS, OpCode::GET_DATA][random.usize(..3)];
-        match random.u8(..8) {
+        let (client, proxy) = &clients[rng.usize(..clients.len())];
+        let op = [OpCode::MULTI, OpCode::EXISTS, OpCode::GET_DATA][rng.usize(..3)];
+        match rng.u8(..8) {
             0 => proxy.disconnect_all(),
             1 if client.state().is_connected() => {
-                book.mark_killed(client.session_id());
+                ledger.mark_killed(client.session_id());
                 fixture.kill_session(client).await;
             }
             2 => proxy.stall_open_connections(),
-            3 => proxy.disconnect_at_request(op, random.usize(1..4), RequestFate::Withheld),
-            _ => proxy.disconnect_at_request(op, random.usize(1..4), RequestFate::Delivered),
+            3 => proxy.disconnect_at_request(op, rng.usize(1..4), RequestFate::Withheld),
+            _ => proxy.disconnect_at_request(op, rng.usize(1..4), RequestFate::Delivered),
         }
-        tokio::time::sleep(Duration::from_millis(random.u64(..100))).await;
+        tokio::time::sleep(Duration::from_millis(rng.u64(..100))).await;
     }
-    for (_, proxy) in &networks {
+    for (_, proxy) in &clients {
         proxy.heal();
     }
     workers.shutdown().await;
     {
-        let book = book.lock();
+        let ledger = ledger.lock();
         let lost: Vec<_> = items
             .iter()
-            .filter(|item| !book.may_be_acked(item))
+            .filter(|item| !ledger.may_be_acked(item))
             .collect();
         assert!(lost.is_empty(), "{lost:?} are lost");
-        println!("{} done, {} unsure", book.acked.len(), book.in_doubt.len());
+        println!(
+            "{} done, {} unsure",
+            ledger.acked.len(),
+            ledger.in_doubt.len()
+        );
     }
     drop(queue);
-    until_left(&fixture, &witness, 0).await;
+    wait_remaining(&fixture, &observer, 0).await;
 }

@@ -26,11 +26,11 @@ fn lock(fixture: &RecipeFixture, client: &Client) -> InterProcessReadWriteLock {
 }
 
 /// Waits on a task for one side, with a place in the queue when this returns.
-async fn queued(
+async fn spawn_waiter(
     lock: &InterProcessReadWriteLock,
-    writes: bool,
+    is_writer: bool,
 ) -> JoinHandle<Result<Guard, Error>> {
-    let mut waiting = if writes {
+    let mut waiting = if is_writer {
         lock.write_lock().enter().await.unwrap()
     } else {
         lock.read_lock().enter().await.unwrap()
@@ -39,7 +39,7 @@ async fn queued(
 }
 
 #[tokio::test]
-async fn nodes_are_those_of_curator() {
+async fn node_names_match_curator() {
     let fixture = fixture("wire").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
@@ -56,7 +56,7 @@ async fn nodes_are_those_of_curator() {
 
 /// Readers hold together; a writer that waits keeps later readers waiting, too.
 #[tokio::test]
-async fn readers_share_and_nobody_overtakes_a_writer() {
+async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     let fixture = fixture("fair").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -66,12 +66,15 @@ async fn readers_share_and_nobody_overtakes_a_writer() {
         .await
         .unwrap()
         .unwrap();
-    let writer = queued(&self::lock(&fixture, &other), true).await;
-    let readers = [queued(&lock, false).await, queued(&lock, false).await];
+    let writer = spawn_waiter(&self::lock(&fixture, &other), true).await;
+    let readers = [
+        spawn_waiter(&lock, false).await,
+        spawn_waiter(&lock, false).await,
+    ];
     assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
     let participants = lock.read_lock().participants().await.unwrap();
-    let waits_for = |at: usize| participants[at].waits_for.clone();
-    let path = |at: usize| Some(participants[at].path.clone());
+    let waits_for = |index: usize| participants[index].waits_for.clone();
+    let path = |index: usize| Some(participants[index].path.clone());
     assert_eq!(participants.len(), 5);
     assert_eq!((waits_for(0), waits_for(1)), (None, None));
     assert_eq!(
@@ -98,17 +101,17 @@ async fn readers_share_and_nobody_overtakes_a_writer() {
 
 /// R7: one writer lets go, and each reader behind it looks once; readers that come and go wake no reader.
 #[tokio::test]
-async fn fs_r7_readers_are_woken_by_their_writer_alone() {
+async fn fs_r7_readers_are_woken_only_by_preceding_writer() {
     let fixture = fixture("herd").await;
-    let watcher = fixture.client().await;
-    let (crowd, proxy) = fixture.proxied(LONG_SESSION).await;
-    let writer = with_timeout(lock(&fixture, &watcher).write_lock().acquire())
+    let observer = fixture.client().await;
+    let (readers_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let writer = with_timeout(lock(&fixture, &observer).write_lock().acquire())
         .await
         .unwrap();
-    let lock = lock(&fixture, &crowd);
+    let lock = lock(&fixture, &readers_client);
     let mut readers = Vec::new();
     for _ in 0..50 {
-        readers.push(queued(&lock, false).await);
+        readers.push(spawn_waiter(&lock, false).await);
     }
     // Each watches its own node, and all of them the writer's.
     eventually("all wait", WAIT_TIMEOUT, async || {
@@ -126,22 +129,25 @@ async fn fs_r7_readers_are_woken_by_their_writer_alone() {
             .await
             .unwrap();
     }
-    let made = proxy.requests().split_off(before);
-    let lists = made.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
+    let requests = proxy.requests().split_off(before);
+    let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
     assert_eq!(lists.count(), 50);
-    fixture.wait_clean(&watcher).await;
+    fixture.wait_clean(&observer).await;
 }
 
 /// R11: a writer that gives up lets those in whom it kept waiting.
 #[tokio::test]
-async fn fs_r11_readers_behind_a_cancelled_writer_go_on() {
+async fn fs_r11_cancelled_writer_unblocks_queued_readers() {
     let fixture = fixture("cancelled-writer").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let lock = lock(&fixture, &client);
     let first = with_timeout(lock.read_lock().acquire()).await.unwrap();
-    let writer = queued(&self::lock(&fixture, &other), true).await;
-    let readers = [queued(&lock, false).await, queued(&lock, false).await];
+    let writer = spawn_waiter(&self::lock(&fixture, &other), true).await;
+    let readers = [
+        spawn_waiter(&lock, false).await,
+        spawn_waiter(&lock, false).await,
+    ];
     assert!(readers.iter().all(|reader| !reader.is_finished()));
     writer.abort();
     for reader in readers {
@@ -154,68 +160,68 @@ async fn fs_r11_readers_behind_a_cancelled_writer_go_on() {
 
 /// CURATOR-211: a reader whose node is not in the list is not let in.
 #[tokio::test]
-async fn curator_211_a_reader_whose_node_is_deleted_queues_again() {
+async fn curator_211_reader_requeues_when_its_node_is_deleted() {
     let fixture = fixture("vanish").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
     let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
-    let reader = queued(&lock, false).await;
-    let second = async || {
+    let reader = spawn_waiter(&lock, false).await;
+    let reader_path = async || {
         let participants = lock.read_lock().participants().await.unwrap();
         participants.get(1).map(|reader| reader.path.clone())
     };
-    let first = second().await.unwrap();
+    let first = reader_path().await.unwrap();
     client.delete(&first).await.unwrap();
-    let again = eventually("another node", WAIT_TIMEOUT, second).await;
-    assert!(again != first && !reader.is_finished() && writer.is_held());
+    let new_path = eventually("another node", WAIT_TIMEOUT, reader_path).await;
+    assert!(new_path != first && !reader.is_finished() && writer.is_held());
     writer.release().await.unwrap();
     let reader = with_timeout(reader).await.unwrap().unwrap();
-    assert_eq!(reader.path(), again.as_path());
+    assert_eq!(reader.path(), new_path.as_path());
     reader.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
 /// R4: a reader that waits queues again when its session ends, and is let in with a node of the next one.
 #[tokio::test]
-async fn fs_r4_a_waiting_reader_whose_session_ends_queues_again() {
+async fn fs_r4_waiting_reader_requeues_after_session_expiry() {
     let fixture = fixture("expired-reader").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let writer = with_timeout(lock(&fixture, &client).write_lock().acquire()).await;
-    let reader = queued(&lock(&fixture, &other), false).await;
-    let last = other.session_id();
+    let reader = spawn_waiter(&lock(&fixture, &other), false).await;
+    let old_session = other.session_id();
     fixture.kill_session(&other).await;
-    let waits = eventually("queued again", WAIT_TIMEOUT, async || {
+    let requeued = eventually("queued again", WAIT_TIMEOUT, async || {
         let participants = lock(&fixture, &client).read_lock().participants().await;
         let reader = participants.unwrap().into_iter().nth(1)?;
-        (reader.session != last).then_some(reader)
+        (reader.session != old_session).then_some(reader)
     })
     .await;
     assert!(!reader.is_finished());
     writer.unwrap().release().await.unwrap();
     let reader = with_timeout(reader).await.unwrap().unwrap();
-    assert_eq!(reader.path(), waits.path.as_path());
+    assert_eq!(reader.path(), requeued.path.as_path());
     reader.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
 /// CURATOR-276, CURATOR-621: with a writer in the queue, a writer goes on as a reader, and the next one has to wait.
 #[tokio::test]
-async fn curator_276_a_writer_that_goes_on_as_a_reader_lets_no_writer_in() {
+async fn curator_276_downgrade_keeps_queued_writer_waiting() {
     let fixture = fixture("downgrade").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let lock = lock(&fixture, &client);
     let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
-    let (token, number) = (writer.fencing_token(), number(&writer));
-    let next = queued(&self::lock(&fixture, &other), true).await;
+    let (token, sequence) = (writer.fencing_token(), sequence_number(&writer));
+    let next = spawn_waiter(&self::lock(&fixture, &other), true).await;
     let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
     assert_eq!(
         reader.fencing_token(),
         token,
         "or a resource would refuse the next writer"
     );
-    assert_eq!(self::number(&reader), number);
+    assert_eq!(sequence_number(&reader), sequence);
     assert!(reader.path().as_str().contains("__READ__"));
     reader.verify().await.unwrap();
     let participants = lock.write_lock().participants().await.unwrap();
@@ -229,20 +235,20 @@ async fn curator_276_a_writer_that_goes_on_as_a_reader_lets_no_writer_in() {
     fixture.wait_clean(&client).await;
 }
 
-fn number(guard: &Guard) -> String {
+fn sequence_number(guard: &Guard) -> String {
     let name = guard.path().name().unwrap().to_owned();
     name[name.len() - 10..].to_owned()
 }
 
 #[tokio::test]
-async fn a_guard_of_something_else_is_not_downgraded() {
+async fn downgrade_rejects_read_guard_and_unrelated_guard() {
     let fixture = fixture("wrong-guard").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
     let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
     let mutex = InterProcessMutex::new(&client, format!("{}/mutex", fixture.path)).unwrap();
-    let stranger = with_timeout(mutex.acquire()).await.unwrap();
-    for guard in [reader, stranger] {
+    let mutex_guard = with_timeout(mutex.acquire()).await.unwrap();
+    for guard in [reader, mutex_guard] {
         let error = lock.downgrade(guard).await.unwrap_err();
         assert!(
             matches!(error.kind(), ErrorKind::WriteLockNotHeld),
@@ -252,17 +258,17 @@ async fn a_guard_of_something_else_is_not_downgraded() {
 }
 
 #[tokio::test]
-async fn a_downgrade_dropped_at_any_await_point_leaves_nothing() {
+async fn cancelled_downgrade_leaks_no_node_or_watch() {
     let fixture = fixture("cancel").await;
     let client = fixture.client().await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let lock = lock(&fixture, &client);
     for polls in 1.. {
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
         let done = with_timeout(drop_after(lock.downgrade(writer), polls)).await;
         let finished = done.is_some();
         drop(done);
-        fixture.wait_clean(&watcher).await;
+        fixture.wait_clean(&observer).await;
         if finished {
             assert!(polls > 2, "nothing was swept");
             break;
@@ -271,19 +277,19 @@ async fn a_downgrade_dropped_at_any_await_point_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_downgrade_goes_on_through_lost_connections() {
+async fn downgrade_survives_connection_loss() {
     let fixture = fixture("downgrade-cut").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let lock = lock(&fixture, &client);
     for op in [OpCode::CREATE2, OpCode::GET_DATA, OpCode::DELETE] {
-        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
+        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
             let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
-            proxy.disconnect_at_request(op, 1, reach);
+            proxy.disconnect_at_request(op, 1, fate);
             let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
             with_timeout(reader.wait_resolved()).await.unwrap();
             assert_eq!(
-                fixture.children(&watcher).await,
+                fixture.children(&observer).await,
                 [reader.path().name().unwrap()]
             );
             reader.release().await.unwrap();
@@ -294,9 +300,9 @@ async fn a_downgrade_goes_on_through_lost_connections() {
 
 /// The session ends between the two steps of a downgrade: nothing is held in the next one.
 #[tokio::test]
-async fn a_downgrade_does_not_go_on_in_the_next_session() {
+async fn downgrade_fails_after_session_expiry() {
     let fixture = fixture("downgrade-expired").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let lock = lock(&fixture, &client);
     let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
@@ -310,12 +316,12 @@ async fn a_downgrade_does_not_go_on_in_the_next_session() {
     proxy.refuse(false);
     let error = with_timeout(downgrading).await.unwrap().unwrap_err();
     assert!(error.is_lost(), "{error}");
-    fixture.wait_clean(&watcher).await;
+    fixture.wait_clean(&observer).await;
 }
 
 /// An owner may read what it writes; it is told that it cannot write what it reads.
 #[tokio::test]
-async fn an_owner_reads_what_it_writes_and_does_not_wait_for_itself() {
+async fn write_owner_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let fixture = fixture("owner").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
@@ -330,10 +336,10 @@ async fn an_owner_reads_what_it_writes_and_does_not_wait_for_itself() {
         "also while the owner acquires the other side"
     );
     let reader = with_timeout(reader).await.unwrap();
-    let again = with_timeout(lock.read_lock().acquire_as(&owner))
+    let reentered = with_timeout(lock.read_lock().acquire_as(&owner))
         .await
         .unwrap();
-    assert_eq!(reader.path(), again.path());
+    assert_eq!(reader.path(), reentered.path());
     assert_eq!(reader.fencing_token(), writer.fencing_token());
     assert!(lock.write_lock().is_held_by(&owner) && lock.read_lock().is_held_by(&owner));
     writer.release().await.unwrap();
@@ -345,7 +351,7 @@ async fn an_owner_reads_what_it_writes_and_does_not_wait_for_itself() {
         matches!(error.kind(), ErrorKind::UpgradeWouldDeadlock),
         "{error}"
     );
-    drop((reader, again));
+    drop((reader, reentered));
     let writer = with_timeout(lock.write_lock().acquire_as(&owner))
         .await
         .unwrap();
@@ -355,24 +361,24 @@ async fn an_owner_reads_what_it_writes_and_does_not_wait_for_itself() {
 
 /// Many readers or one writer, whatever the schedule.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_schedules_never_let_a_writer_in_beside_others() {
+async fn writer_stays_exclusive_under_random_schedules() {
     /// Added for a writer; readers count one each.
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let seed = testkit::seed();
-    let inside = Arc::new(AtomicUsize::new(0));
+    let holders = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for number in 0..8u64 {
         let lock = lock(&fixture, &fixture.client().await);
-        let inside = Arc::clone(&inside);
+        let holders = Arc::clone(&holders);
         tasks.push(tokio::spawn(async move {
-            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
-            let mut together = BTreeSet::new();
+            let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            let mut concurrency = BTreeSet::new();
             for _ in 0..25 {
-                let writes = random.u8(..3) == 0;
-                let polls = random.usize(1..12);
-                let guard = match (writes, random.u8(..4)) {
+                let is_writer = rng.u8(..3) == 0;
+                let polls = rng.usize(1..12);
+                let guard = match (is_writer, rng.u8(..4)) {
                     (true, 0) => drop_after(lock.write_lock().acquire(), polls).await,
                     (false, 0) => drop_after(lock.read_lock().acquire(), polls).await,
                     (true, _) => Some(lock.write_lock().acquire().await),
@@ -381,45 +387,45 @@ async fn random_schedules_never_let_a_writer_in_beside_others() {
                 let Some(mut guard) = guard.transpose().unwrap() else {
                     continue;
                 };
-                let own = if writes { WRITER } else { 1 };
-                let others = inside.fetch_add(own, Ordering::SeqCst);
+                let weight = if is_writer { WRITER } else { 1 };
+                let others = holders.fetch_add(weight, Ordering::SeqCst);
                 assert!(
-                    others == 0 || !writes && others < WRITER,
-                    "{others} beside {own}; seed {seed}"
+                    others == 0 || !is_writer && others < WRITER,
+                    "{others} beside {weight}; seed {seed}"
                 );
-                together.insert(others);
-                for _ in 0..random.u8(..6) {
+                concurrency.insert(others);
+                for _ in 0..rng.u8(..6) {
                     tokio::task::yield_now().await;
                 }
-                if writes && random.bool() {
+                if is_writer && rng.bool() {
                     // From here on readers may come in, and no writer.
-                    inside.fetch_sub(WRITER - 1, Ordering::SeqCst);
+                    holders.fetch_sub(WRITER - 1, Ordering::SeqCst);
                     guard = lock.downgrade(guard).await.unwrap();
                     tokio::task::yield_now().await;
-                    inside.fetch_sub(1, Ordering::SeqCst);
+                    holders.fetch_sub(1, Ordering::SeqCst);
                 } else {
-                    inside.fetch_sub(own, Ordering::SeqCst);
+                    holders.fetch_sub(weight, Ordering::SeqCst);
                 }
-                if random.bool() {
+                if rng.bool() {
                     drop(guard);
                 } else {
                     guard.release().await.unwrap();
                 }
             }
-            together
+            concurrency
         }));
     }
-    let mut together = BTreeSet::new();
+    let mut concurrency = BTreeSet::new();
     for task in tasks {
         let seen = tokio::time::timeout(WAIT_TIMEOUT * 4, task).await;
-        together.extend(seen.expect("no deadlock").unwrap());
+        concurrency.extend(seen.expect("no deadlock").unwrap());
     }
-    assert!(together.len() > 1, "no two readers ever held together");
-    fixture.wait_clean(&watcher).await;
+    assert!(concurrency.len() > 1, "no two readers ever held together");
+    fixture.wait_clean(&observer).await;
 }
 
 #[tokio::test]
-async fn a_reader_waits_for_a_limited_time() {
+async fn read_acquire_times_out_while_write_lock_is_held() {
     let fixture = fixture("timeout").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
@@ -440,7 +446,7 @@ async fn a_reader_waits_for_a_limited_time() {
 
 /// A guard of several locks holds another node in each of them.
 #[tokio::test]
-async fn several_locks_are_not_downgraded_as_one() {
+async fn downgrade_rejects_multi_lock_guard() {
     let fixture = fixture("several").await;
     let client = fixture.client().await;
     let [first, second] = ["first", "second"].map(|name| {
@@ -455,7 +461,7 @@ async fn several_locks_are_not_downgraded_as_one() {
         .lock(first.write_lock())
         .lock(second.write_lock());
     let guard = with_timeout(both.build().unwrap().acquire()).await.unwrap();
-    let next = queued(&second, true).await;
+    let next = spawn_waiter(&second, true).await;
     let reader = second.downgrade(guard).await;
     let next = with_timeout(next).await.unwrap().unwrap();
     assert!(next.is_held());
@@ -467,11 +473,13 @@ async fn several_locks_are_not_downgraded_as_one() {
 }
 
 #[tokio::test]
-async fn a_guard_of_another_client_is_refused_and_not_called_lost() {
+async fn downgrade_rejects_guard_from_another_client() {
     let fixture = fixture("anothers").await;
     let client = fixture.client().await;
-    let theirs = lock(&fixture, &fixture.client().await);
-    let guard = with_timeout(theirs.write_lock().acquire()).await.unwrap();
+    let other_lock = lock(&fixture, &fixture.client().await);
+    let guard = with_timeout(other_lock.write_lock().acquire())
+        .await
+        .unwrap();
     let error = lock(&fixture, &client).downgrade(guard).await.unwrap_err();
     assert!(
         matches!(error.kind(), ErrorKind::WriteLockNotHeld),
@@ -481,7 +489,7 @@ async fn a_guard_of_another_client_is_refused_and_not_called_lost() {
 }
 
 #[tokio::test]
-async fn a_reader_that_was_the_writer_keeps_its_token_and_has_a_newer_node() {
+async fn downgrade_keeps_fencing_token_despite_newer_node() {
     let fixture = fixture("token").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);

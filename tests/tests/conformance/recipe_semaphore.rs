@@ -23,7 +23,7 @@ fn semaphore(fixture: &RecipeFixture, client: &Client, leases: u32) -> InterProc
     InterProcessSemaphoreV2::new(client, &fixture.path, leases).unwrap()
 }
 
-async fn names(client: &Client, path: &str) -> Vec<String> {
+async fn child_names(client: &Client, path: &str) -> Vec<String> {
     match client.get_children(path).await {
         Ok(children) => children.names,
         Err(error) if error.is_no_node() => Vec::new(),
@@ -31,11 +31,11 @@ async fn names(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-async fn until_clean(fixture: &RecipeFixture, client: &Client) {
+async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
     eventually("no nodes and no watches", WAIT_TIMEOUT, async || {
         let mut nodes = 0;
-        for below in ["locks", "leases"] {
-            nodes += names(client, &format!("{}/{below}", fixture.path))
+        for child in ["locks", "leases"] {
+            nodes += child_names(client, &format!("{}/{child}", fixture.path))
                 .await
                 .len();
         }
@@ -45,7 +45,7 @@ async fn until_clean(fixture: &RecipeFixture, client: &Client) {
 }
 
 #[tokio::test]
-async fn nodes_are_those_of_curator() {
+async fn node_layout_matches_curator() {
     let fixture = fixture("wire").await;
     let client = fixture.client().await;
     let lease = with_timeout(semaphore(&fixture, &client, 2).acquire())
@@ -61,15 +61,15 @@ async fn nodes_are_those_of_curator() {
     let node = client.get_data(path).await.unwrap();
     assert_eq!(node.data, client.default_data());
     assert_eq!(
-        names(&client, &format!("{}/locks", fixture.path)).await,
+        child_names(&client, &format!("{}/locks", fixture.path)).await,
         [""; 0]
     );
     lease.release().await.unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn there_are_as_many_leases_as_were_agreed_on() {
+async fn acquire_waits_when_lease_limit_is_reached() {
     let fixture = fixture("count").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -108,18 +108,18 @@ async fn there_are_as_many_leases_as_were_agreed_on() {
     both.verify().await.unwrap();
     both.fenced_multi().commit().await.unwrap();
     both.release().await.unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn what_can_never_be_had_is_refused() {
+async fn acquire_many_rejects_zero_or_more_than_limit() {
     let fixture = fixture("never").await;
     let client = fixture.client().await;
     let semaphore = semaphore(&fixture, &client, 2);
-    for asked in [0, 3] {
-        let error = semaphore.acquire_many(asked).await.unwrap_err();
+    for requested in [0, 3] {
+        let error = semaphore.acquire_many(requested).await.unwrap_err();
         let expected = ErrorKind::InvalidLeaseCount {
-            requested: asked,
+            requested,
             max_leases: 2,
         };
         assert_eq!(format!("{:?}", error.kind()), format!("{expected:?}"));
@@ -128,7 +128,7 @@ async fn what_can_never_be_had_is_refused() {
 
 /// Several leases are lost with the first of them.
 #[tokio::test]
-async fn a_guard_of_several_leases_is_lost_with_one() {
+async fn multi_lease_guard_is_lost_when_one_lease_is_deleted() {
     let fixture = fixture("one-lost").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -142,12 +142,12 @@ async fn a_guard_of_several_leases_is_lost_with_one() {
     let (stopped, ()) = with_timeout(async { tokio::join!(work, steal) }).await;
     assert!(stopped.unwrap_err().is_lost());
     assert!(leases.release().await.unwrap_err().is_lost());
-    until_clean(&fixture, &other).await;
+    wait_clean(&fixture, &other).await;
 }
 
 /// CURATOR-75: the number is raised while somebody waits. It is lowered while leases are out: nobody loses one.
 #[tokio::test]
-async fn curator_75_the_number_of_leases_changes_while_they_are_out() {
+async fn curator_75_limit_can_change_while_leases_are_held() {
     let fixture = fixture("shared").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -163,23 +163,23 @@ async fn curator_75_the_number_of_leases_changes_while_they_are_out() {
     })
     .await;
     assert!(!waiting.is_finished());
-    let elsewhere = SharedCount::new(&other, limit.path(), 7).unwrap();
-    elsewhere.set(2).await.unwrap();
+    let other_limit = SharedCount::new(&other, limit.path(), 7).unwrap();
+    other_limit.set(2).await.unwrap();
     let second = with_timeout(waiting).await.unwrap().unwrap();
 
-    elsewhere.set(1).await.unwrap();
+    other_limit.set(1).await.unwrap();
     assert!(first.is_held() && second.is_held());
     first.release().await.unwrap();
     assert!(semaphore.try_acquire().await.unwrap().is_none());
     second.release().await.unwrap();
     let again = with_timeout(semaphore.try_acquire()).await.unwrap();
     again.expect("free").release().await.unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// The semaphore follows the number also when nobody else has the `SharedCount` any more.
 #[tokio::test]
-async fn a_number_of_leases_below_one_lets_nobody_in() {
+async fn non_positive_limit_blocks_acquire_until_raised() {
     let fixture = fixture("none").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -188,8 +188,8 @@ async fn a_number_of_leases_below_one_lets_nobody_in() {
     let count = SharedCount::new(&client, &path, 7).unwrap();
     let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, &count).unwrap();
     drop(count);
-    for none in [0, -1] {
-        limit.set(none).await.unwrap();
+    for max_leases in [0, -1] {
+        limit.set(max_leases).await.unwrap();
         assert!(semaphore.try_acquire().await.unwrap().is_none());
     }
     let waiting = tokio::spawn({
@@ -209,11 +209,11 @@ async fn a_number_of_leases_below_one_lets_nobody_in() {
         .release()
         .await
         .unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn each_client_goes_by_the_number_of_leases_that_it_was_given() {
+async fn each_client_enforces_its_own_lease_limit() {
     let fixture = fixture("disagree").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -227,21 +227,21 @@ async fn each_client_goes_by_the_number_of_leases_that_it_was_given() {
     first.release().await.unwrap();
     assert!(one.try_acquire().await.unwrap().is_none());
     more.release().await.unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// CURATOR-315, CURATOR-335, CURATOR-462: dropped at any await point, it leaves no lease.
 #[tokio::test]
-async fn curator_462_an_acquire_dropped_at_any_await_point_leaves_no_lease() {
+async fn curator_462_cancelled_acquire_leaks_no_lease() {
     let fixture = fixture("cancel").await;
     let client = fixture.client().await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     for polls in 1.. {
         let semaphore = semaphore(&fixture, &client, 3);
         let done = with_timeout(drop_after(semaphore.acquire_many(2), polls)).await;
         let finished = done.is_some();
         drop(done);
-        until_clean(&fixture, &watcher).await;
+        wait_clean(&fixture, &observer).await;
         if finished {
             assert!(polls > 4, "nothing was swept");
             break;
@@ -251,7 +251,7 @@ async fn curator_462_an_acquire_dropped_at_any_await_point_leaves_no_lease() {
 
 /// R12: the leases of a session that ends go to those who wait, and to no more of them than there are leases.
 #[tokio::test]
-async fn fs_r12_leases_of_an_ended_session_go_to_those_who_wait() {
+async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     let fixture = fixture("ended").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -260,12 +260,12 @@ async fn fs_r12_leases_of_an_ended_session_go_to_those_who_wait() {
         .unwrap();
     let semaphore = semaphore(&fixture, &other, 2);
     let mut waiting = Vec::new();
-    for place in 1..=3 {
+    for position in 1..=3 {
         let semaphore = semaphore.clone();
         waiting.push(tokio::spawn(async move { semaphore.acquire().await }));
         eventually("a place in the queue", WAIT_TIMEOUT, async || {
-            let locks = names(&other, &format!("{}/locks", fixture.path)).await;
-            (locks.len() == place).then_some(())
+            let locks = child_names(&other, &format!("{}/locks", fixture.path)).await;
+            (locks.len() == position).then_some(())
         })
         .await;
     }
@@ -289,20 +289,20 @@ async fn fs_r12_leases_of_an_ended_session_go_to_those_who_wait() {
         .release()
         .await
         .unwrap();
-    until_clean(&fixture, &other).await;
+    wait_clean(&fixture, &other).await;
 }
 
 #[tokio::test]
-async fn fs_r7_one_release_wakes_one_of_two_hundred() {
+async fn fs_r7_release_wakes_one_of_200_waiters() {
     super::one_at_a_time::fs_r7_one_release_wakes_one_of_two_hundred::<InterProcessSemaphoreV2>()
         .await;
 }
 
 /// The session ends between the lock and the lease: the lease is not taken in the next one without a turn.
 #[tokio::test]
-async fn a_lease_is_not_taken_with_the_turn_of_another_session() {
+async fn acquire_restarts_when_session_expires_before_lease_create() {
     let fixture = fixture("expired").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let semaphore = semaphore(&fixture, &client, 1);
     with_timeout(semaphore.acquire())
@@ -319,7 +319,7 @@ async fn a_lease_is_not_taken_with_the_turn_of_another_session() {
         async move { semaphore.acquire().await }
     });
     eventually("the turn", WAIT_TIMEOUT, async || {
-        let locks = names(&watcher, &format!("{}/locks", fixture.path)).await;
+        let locks = child_names(&observer, &format!("{}/locks", fixture.path)).await;
         (!locks.is_empty()).then_some(())
     })
     .await;
@@ -329,45 +329,45 @@ async fn a_lease_is_not_taken_with_the_turn_of_another_session() {
     assert_eq!(lease.session_id(), client.session_id());
     lease.verify().await.unwrap();
     lease.release().await.unwrap();
-    until_clean(&fixture, &watcher).await;
+    wait_clean(&fixture, &observer).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_schedules_never_give_more_leases_than_there_are() {
+async fn lease_limit_holds_under_random_schedules() {
     const LEASES: usize = 3;
     let fixture = fixture("random").await;
-    let watcher = fixture.client().await;
+    let observer = fixture.client().await;
     let seed = testkit::seed();
-    let (taken, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (taken, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = Vec::new();
     for number in 0..6u64 {
         let semaphore = semaphore(&fixture, &fixture.client().await, 3);
-        let (taken, most) = (Arc::clone(&taken), Arc::clone(&most));
+        let (taken, peak) = (Arc::clone(&taken), Arc::clone(&peak));
         tasks.push(tokio::spawn(async move {
-            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
             for _ in 0..20 {
-                let wanted = random.usize(1..=LEASES);
+                let wanted = rng.usize(1..=LEASES);
                 let count = u32::try_from(wanted).unwrap();
-                let leases = match random.u8(..4) {
-                    0 => drop_after(semaphore.acquire_many(count), random.usize(1..16))
+                let leases = match rng.u8(..4) {
+                    0 => drop_after(semaphore.acquire_many(count), rng.usize(1..16))
                         .await
                         .transpose()
                         .unwrap(),
                     1 => {
-                        let limit = Duration::from_micros(random.u64(..20_000));
+                        let limit = Duration::from_micros(rng.u64(..20_000));
                         semaphore.acquire_many_timeout(count, limit).await.unwrap()
                     }
                     _ => Some(semaphore.acquire_many(count).await.unwrap()),
                 };
                 let Some(leases) = leases else { continue };
-                let out = taken.fetch_add(wanted, Ordering::SeqCst) + wanted;
-                assert!(out <= LEASES, "{out} leases; seed {seed}");
-                most.fetch_max(out, Ordering::SeqCst);
-                for _ in 0..random.u8(..4) {
+                let held = taken.fetch_add(wanted, Ordering::SeqCst) + wanted;
+                assert!(held <= LEASES, "{held} leases; seed {seed}");
+                peak.fetch_max(held, Ordering::SeqCst);
+                for _ in 0..rng.u8(..4) {
                     tokio::task::yield_now().await;
                 }
                 taken.fetch_sub(wanted, Ordering::SeqCst);
-                if random.bool() {
+                if rng.bool() {
                     drop(leases);
                 } else {
                     leases.release().await.unwrap();
@@ -379,13 +379,13 @@ async fn random_schedules_never_give_more_leases_than_there_are() {
         let done = tokio::time::timeout(WAIT_TIMEOUT * 4, task).await;
         done.expect("no deadlock").unwrap();
     }
-    assert_eq!(most.load(Ordering::SeqCst), LEASES);
-    until_clean(&fixture, &watcher).await;
+    assert_eq!(peak.load(Ordering::SeqCst), LEASES);
+    wait_clean(&fixture, &observer).await;
 }
 
 /// Curator's own example: 42 is `0000002a`, and -5 is `fffffffb`.
 #[tokio::test]
-async fn a_count_has_curators_bytes() {
+async fn shared_count_encoding_matches_curator() {
     let fixture = fixture("bytes").await;
     let client = fixture.client().await;
     let count = SharedCount::new(&client, format!("{}/count", fixture.path), 42).unwrap();
@@ -410,7 +410,7 @@ async fn a_count_has_curators_bytes() {
 
 /// R18: the reply is lost. What sets a number may be done twice and is; what replaces a number says that it does not know.
 #[tokio::test]
-async fn fs_r18_a_count_whose_reply_is_lost_is_not_set_twice() {
+async fn fs_r18_try_set_reports_unknown_outcome_when_reply_is_lost() {
     let fixture = fixture("lost-reply").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let count = SharedCount::new(&client, format!("{}/count", fixture.path), 0).unwrap();
@@ -430,7 +430,7 @@ async fn fs_r18_a_count_whose_reply_is_lost_is_not_set_twice() {
 
 /// CURATOR-311, CURATOR-329: followers see what is stored and not the seed, and what changed while they were cut off.
 #[tokio::test]
-async fn curator_311_a_count_is_followed_through_lost_connections_and_sessions() {
+async fn curator_311_count_changes_survive_reconnect_and_expiry() {
     let fixture = fixture("follow").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -463,7 +463,7 @@ async fn curator_311_a_count_is_followed_through_lost_connections_and_sessions()
 }
 
 #[tokio::test]
-async fn a_count_that_is_followed_has_one_watch_and_then_none() {
+async fn count_changes_use_one_watch_and_remove_it_on_drop() {
     let fixture = fixture("followed").await;
     let client = fixture.client().await;
     let count = SharedCount::new(&client, format!("{}/count", fixture.path), 0).unwrap();
@@ -477,11 +477,11 @@ async fn a_count_that_is_followed_has_one_watch_and_then_none() {
         assert!(fixture.watches().await <= 1);
     }
     drop(changes);
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn a_semaphore_mutex_and_a_semaphore_with_one_lease_are_the_same_lock() {
+async fn semaphore_mutex_excludes_single_lease_semaphore() {
     let fixture = fixture("mutex").await;
     let client = fixture.client().await;
     let mutex = InterProcessSemaphoreMutex::new(&client, &fixture.path).unwrap();
@@ -495,12 +495,12 @@ async fn a_semaphore_mutex_and_a_semaphore_with_one_lease_are_the_same_lock() {
     );
     // Whoever has the guard may let go.
     tokio::spawn(guard.release()).await.unwrap().unwrap();
-    until_clean(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// The number becomes smaller, and then a lease is returned. Whoever waits hears of both at once.
 #[tokio::test]
-async fn a_returned_lease_is_not_given_out_by_a_number_of_before() {
+async fn released_lease_is_not_granted_under_stale_limit() {
     let fixture = fixture("smaller").await;
     let other = fixture.client().await;
     let limit = SharedCount::new(&other, format!("{}-limit", fixture.path), 3).unwrap();
@@ -514,17 +514,17 @@ async fn a_returned_lease_is_not_given_out_by_a_number_of_before() {
         let ours = InterProcessSemaphoreV2::new(&client, &fixture.path, &ours).unwrap();
         let waiting = tokio::spawn(async move { ours.acquire().await });
         eventually("the last watch", WAIT_TIMEOUT, async || {
-            let leases = names(&other, &format!("{}/leases", fixture.path)).await;
+            let leases = child_names(&other, &format!("{}/leases", fixture.path)).await;
             (leases.len() == 4 && fixture.watches().await == 5).then_some(())
         })
         .await;
         proxy.stall(Direction::ToClient, true);
         limit.set(1).await.unwrap();
         one.release().await.unwrap();
-        let asked = proxy.requests().len();
+        let requests_before = proxy.requests().len();
         proxy.stall(Direction::ToClient, false);
         eventually("both were read again", WAIT_TIMEOUT, async || {
-            (proxy.requests().len() >= asked + 2).then_some(())
+            (proxy.requests().len() >= requests_before + 2).then_some(())
         })
         .await;
         client.sync("/").await.unwrap();

@@ -9,15 +9,15 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, OpCode};
 use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder, SimpleDistributedQueue};
 
-fn hints(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQueue {
+fn simple_queue(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQueue {
     SimpleDistributedQueue::new(client, &fixture.path).unwrap()
 }
 
 #[tokio::test]
-async fn items_are_taken_in_their_order() {
+async fn items_are_taken_in_fifo_order() {
     let fixture = RecipeFixture::new("simple-order").await;
     let client = fixture.client().await;
-    let queue = hints(&fixture, &client);
+    let queue = simple_queue(&fixture, &client);
     assert_eq!(queue.poll().await.unwrap(), None);
     assert_eq!(queue.peek().await.unwrap(), None);
     queue.put_all(["a", "b"]).await.unwrap();
@@ -39,12 +39,12 @@ async fn items_are_taken_in_their_order() {
 }
 
 #[tokio::test]
-async fn whoever_waits_gets_the_next_one() {
+async fn blocked_take_receives_next_item() {
     let fixture = RecipeFixture::new("simple-wait").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let queue = hints(&fixture, &client);
+    let queue = simple_queue(&fixture, &client);
     let waiting = tokio::spawn({
-        let queue = hints(&fixture, &other);
+        let queue = simple_queue(&fixture, &other);
         async move { queue.take().await }
     });
     eventually("a watch on the queue", WAIT_TIMEOUT, async || {
@@ -54,21 +54,21 @@ async fn whoever_waits_gets_the_next_one() {
     queue.put("one").await.unwrap();
     assert_eq!(with_timeout(waiting).await.unwrap().unwrap(), "one");
     other.close().await.unwrap();
-    let closed = hints(&fixture, &other).take().await;
+    let closed = simple_queue(&fixture, &other).take().await;
     assert!(closed.unwrap_err().is_closed());
 }
 
 /// Also those of one instance, and while others put.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_takers_get_each_item_once() {
+async fn concurrent_consumers_take_each_item_once() {
     const ITEMS: usize = 200;
     let fixture = RecipeFixture::new("simple-many").await;
-    let mut takers = Vec::new();
+    let mut consumers = Vec::new();
     for _ in 0..3 {
-        let queue = hints(&fixture, &fixture.client().await);
-        takers.extend([queue.clone(), queue]);
+        let queue = simple_queue(&fixture, &fixture.client().await);
+        consumers.extend([queue.clone(), queue]);
     }
-    let takers = takers.into_iter().map(|queue| {
+    let consumers = consumers.into_iter().map(|queue| {
         tokio::spawn(async move {
             let mut taken = Vec::new();
             // The word ends one taker.
@@ -80,17 +80,20 @@ async fn many_takers_get_each_item_once() {
             }
         })
     });
-    let takers: Vec<_> = takers.collect();
+    let consumers: Vec<_> = consumers.collect();
     let client = fixture.client().await;
-    let queue = hints(&fixture, &client);
+    let queue = simple_queue(&fixture, &client);
     for item in 0..ITEMS {
         queue.put(item.to_string()).in_background().await.unwrap();
     }
     queue.flush().await.unwrap();
-    queue.put_all(takers.iter().map(|_| "end")).await.unwrap();
+    queue
+        .put_all(consumers.iter().map(|_| "end"))
+        .await
+        .unwrap();
     let mut all = Vec::new();
-    for taker in takers {
-        all.extend(with_timeout(taker).await.unwrap());
+    for consumer in consumers {
+        all.extend(with_timeout(consumer).await.unwrap());
     }
     assert_eq!(all.len(), ITEMS);
     let all: BTreeSet<_> = all.into_iter().collect();
@@ -99,10 +102,10 @@ async fn many_takers_get_each_item_once() {
 
 /// An answer that is lost neither puts an item twice nor loses one that was taken.
 #[tokio::test]
-async fn each_request_may_lose_its_connection() {
+async fn put_and_take_apply_once_despite_connection_loss() {
     let fixture = RecipeFixture::new("simple-each-request").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = hints(&fixture, &client);
+    let queue = simple_queue(&fixture, &client);
     queue.put("first").await.unwrap();
     assert_eq!(queue.take().await.unwrap(), "first");
     for op in [
@@ -111,12 +114,12 @@ async fn each_request_may_lose_its_connection() {
         OpCode::GET_CHILDREN2,
         OpCode::EXISTS,
     ] {
-        for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-            let item = format!("{op} {reach:?}");
-            proxy.disconnect_at_request(op, 1, reach);
+        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+            let item = format!("{op} {fate:?}");
+            proxy.disconnect_at_request(op, 1, fate);
             with_timeout(queue.put(&item).send()).await.unwrap();
             assert_eq!(queue.len().await.unwrap(), 1, "{item}");
-            proxy.disconnect_at_request(op, 1, reach);
+            proxy.disconnect_at_request(op, 1, fate);
             assert_eq!(with_timeout(queue.take()).await.unwrap(), item);
             proxy.heal();
             assert_eq!(with_timeout(queue.poll()).await.unwrap(), None);
@@ -125,11 +128,11 @@ async fn each_request_may_lose_its_connection() {
 }
 
 #[tokio::test]
-async fn a_take_whose_session_ends_says_which_item_it_was() {
+async fn session_expiry_during_take_returns_item_data_in_error() {
     let fixture = RecipeFixture::new("simple-doubt").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = hints(&fixture, &client);
+    let queue = simple_queue(&fixture, &client);
     queue.put("precious").await.unwrap();
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     proxy.refuse(true);
@@ -154,7 +157,7 @@ fn sharder(fixture: &RecipeFixture, client: &Client) -> QueueSharder<Distributed
 }
 
 #[tokio::test]
-async fn a_queue_grows_by_shards_and_is_consumed_as_one() {
+async fn sharder_adds_shards_and_consumes_from_all() {
     let fixture = RecipeFixture::new("sharder").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (one, two) = (sharder(&fixture, &client), sharder(&fixture, &other));
@@ -164,24 +167,24 @@ async fn a_queue_grows_by_shards_and_is_consumed_as_one() {
     })
     .await;
     // Two sharders may each make a first one.
-    let begun = one.queues().len();
-    assert!(begun <= 2);
-    let mut put = BTreeSet::new();
+    let initial_shards = one.queues().len();
+    assert!(initial_shards <= 2);
+    let mut pending = BTreeSet::new();
     while one.queues().len() < 3 {
-        let item = format!("item {}", put.len());
+        let item = format!("item {}", pending.len());
         let queue = with_timeout(one.queue()).await.unwrap();
         with_timeout(queue.put(&item).send()).await.unwrap();
-        put.insert(item);
+        pending.insert(item);
         // The sharders check the queue sizes on a timer.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     with_timeout(first.put("last").send()).await.unwrap();
-    put.insert("last".to_owned());
+    pending.insert("last".to_owned());
     let mut consumer = two.consume();
-    while !put.is_empty() {
+    while !pending.is_empty() {
         let delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
         let item = String::from_utf8(delivery.data().to_vec()).unwrap();
-        assert!(put.remove(&item), "{item} came twice");
+        assert!(pending.remove(&item), "{item} came twice");
         delivery.ack().await.unwrap();
     }
     assert_eq!(

@@ -15,8 +15,8 @@ use zk_recipes::{
     VoteRequest,
 };
 
-const BRIEFLY: Duration = Duration::from_millis(100);
-const BOTH: [&str; 2] = ["orders", "stock"];
+const SHORT_WAIT: Duration = Duration::from_millis(100);
+const PARTICIPANTS: [&str; 2] = ["orders", "stock"];
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("transactions-{test}")).await
@@ -27,36 +27,36 @@ fn coordinator(fixture: &RecipeFixture, client: &Client) -> TransactionCoordinat
 }
 
 /// With both participants, and a time limit that no test waits for.
-fn order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBuilder {
-    let order = coordinator.begin(id).timeout(LONG_SESSION * 10);
-    order.participant("orders", id).participant("stock", "3")
+fn begin_order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBuilder {
+    let builder = coordinator.begin(id).timeout(LONG_SESSION * 10);
+    builder.participant("orders", id).participant("stock", "3")
 }
 
 fn participant(fixture: &RecipeFixture, client: &Client, name: &str) -> TransactionParticipant {
     TransactionParticipant::start(client, &fixture.path, name).unwrap()
 }
 
-async fn next(participant: &mut TransactionParticipant) -> TransactionTask {
+async fn next_task(participant: &mut TransactionParticipant) -> TransactionTask {
     with_timeout(participant.next()).await.unwrap().unwrap()
 }
 
-async fn asked(participant: &mut TransactionParticipant) -> VoteRequest {
-    match next(participant).await {
+async fn next_vote_request(participant: &mut TransactionParticipant) -> VoteRequest {
+    match next_task(participant).await {
         TransactionTask::Vote(vote) => vote,
         TransactionTask::Apply(decided) => panic!("{decided:?}, and no vote is asked for"),
     }
 }
 
-async fn told(participant: &mut TransactionParticipant) -> DecidedTransaction {
-    match next(participant).await {
+async fn next_decision(participant: &mut TransactionParticipant) -> DecidedTransaction {
+    match next_task(participant).await {
         TransactionTask::Apply(decided) => decided,
         TransactionTask::Vote(vote) => panic!("{vote:?}, and nothing is decided"),
     }
 }
 
 /// Nothing is to be done for now.
-async fn waits(participant: &mut TransactionParticipant) {
-    let task = tokio::time::timeout(BRIEFLY, participant.next()).await;
+async fn assert_idle(participant: &mut TransactionParticipant) {
+    let task = tokio::time::timeout(SHORT_WAIT, participant.next()).await;
     assert!(task.is_err(), "{task:?}");
 }
 
@@ -73,30 +73,30 @@ async fn requests_when_idle(
     }
 }
 
-type Told = BTreeMap<String, TransactionDecision>;
+type Decisions = BTreeMap<String, TransactionDecision>;
 
 /// Says yes to everything until so many transactions are applied; returns what was told of each.
-fn serves(mut participant: TransactionParticipant, count: usize) -> JoinHandle<Told> {
+fn spawn_yes_voter(mut participant: TransactionParticipant, count: usize) -> JoinHandle<Decisions> {
     tokio::spawn(async move {
-        let mut told = Told::new();
-        while told.len() < count {
+        let mut decisions = Decisions::new();
+        while decisions.len() < count {
             match participant.next().await.unwrap().unwrap() {
                 TransactionTask::Vote(vote) => vote.yes().await.unwrap(),
                 TransactionTask::Apply(decided) => {
                     let decision = decided.decision().clone();
-                    if let Some(before) = told.insert(decided.id().to_owned(), decision) {
-                        assert_eq!(before, told[decided.id()]);
+                    if let Some(before) = decisions.insert(decided.id().to_owned(), decision) {
+                        assert_eq!(before, decisions[decided.id()]);
                     }
                     decided.mark_applied().await.unwrap();
                 }
             }
         }
-        told
+        decisions
     })
 }
 
 /// Nothing is left but lists, which the server deletes.
-async fn until_empty(fixture: &RecipeFixture, client: &Client) {
+async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
     eventually("nothing is left", WAIT_TIMEOUT, async || {
         for list in ["transactions", "participants/orders", "participants/stock"] {
             let children = client.get_children(format!("{}/{list}", fixture.path));
@@ -111,7 +111,7 @@ async fn until_empty(fixture: &RecipeFixture, client: &Client) {
     .await;
 }
 
-async fn finished(transaction: &Transaction) -> TransactionDecision {
+async fn run_to_completion(transaction: &Transaction) -> TransactionDecision {
     let decision = with_timeout(transaction.decision()).await.unwrap();
     with_timeout(transaction.wait_applied()).await.unwrap();
     with_timeout(transaction.finish()).await.unwrap();
@@ -119,95 +119,110 @@ async fn finished(transaction: &Transaction) -> TransactionDecision {
 }
 
 #[tokio::test]
-async fn all_make_their_changes_or_none_does() {
+async fn transaction_commits_only_if_all_participants_vote_yes() {
     let fixture = fixture("all").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
-    let [mut orders, mut stock] = BOTH.map(|name| participant(&fixture, &client, name));
-    let first = with_timeout(order(&coordinator, "1").start())
+    let [mut orders, mut stock] = PARTICIPANTS.map(|name| participant(&fixture, &client, name));
+    let first = with_timeout(begin_order(&coordinator, "1").start())
         .await
         .unwrap();
-    let votes = [asked(&mut orders).await, asked(&mut stock).await];
+    let votes = [
+        next_vote_request(&mut orders).await,
+        next_vote_request(&mut stock).await,
+    ];
     assert_eq!(votes.each_ref().map(|vote| vote.id()), ["1", "1"]);
     assert_eq!(votes.each_ref().map(|vote| &vote.data()[..]), [b"1", b"3"]);
     votes[0].yes().await.unwrap();
-    waits(&mut orders).await;
+    assert_idle(&mut orders).await;
     votes[1].yes().await.unwrap();
     for participant in [&mut orders, &mut stock] {
-        let decided = told(participant).await;
+        let decided = next_decision(participant).await;
         assert!(decided.decision().is_committed());
         decided.mark_applied().await.unwrap();
     }
-    assert_eq!(finished(&first).await, TransactionDecision::Committed);
+    assert_eq!(
+        run_to_completion(&first).await,
+        TransactionDecision::Committed
+    );
 
-    let second = with_timeout(order(&coordinator, "2").start())
+    let second = with_timeout(begin_order(&coordinator, "2").start())
         .await
         .unwrap();
     let reason = "2 apples\nare left";
-    asked(&mut stock).await.no(reason).await.unwrap();
-    let refused = TransactionDecision::Aborted(AbortReason::VotedNo {
+    next_vote_request(&mut stock)
+        .await
+        .no(reason)
+        .await
+        .unwrap();
+    let aborted = TransactionDecision::Aborted(AbortReason::VotedNo {
         participant: "stock".to_owned(),
         reason: "2 apples are left".to_owned(),
     });
     // One that was not asked yet is told all the same: it may have prepared its change, and have been killed.
     for participant in [&mut orders, &mut stock] {
-        let decided = match next(participant).await {
+        let decided = match next_task(participant).await {
             TransactionTask::Apply(decided) => decided,
-            TransactionTask::Vote(late) => {
-                late.yes().await.unwrap();
-                told(participant).await
+            TransactionTask::Vote(vote) => {
+                vote.yes().await.unwrap();
+                next_decision(participant).await
             }
         };
-        assert_eq!(*decided.decision(), refused);
+        assert_eq!(*decided.decision(), aborted);
         decided.mark_applied().await.unwrap();
     }
-    assert_eq!(finished(&second).await, refused);
+    assert_eq!(run_to_completion(&second).await, aborted);
     drop((orders, stock));
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// Whoever waits ends it: the coordinator, or a participant if that does not come back.
 #[tokio::test]
-async fn a_vote_that_does_not_come_in_time_aborts() {
+async fn missing_vote_aborts_transaction_after_timeout() {
     let fixture = fixture("late").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
-    let late = TransactionDecision::Aborted(AbortReason::TimedOut {
+    let timed_out = TransactionDecision::Aborted(AbortReason::TimedOut {
         participants: vec!["stock".to_owned()],
     });
     let mut orders = participant(&fixture, &client, "orders");
-    for (id, waits) in [("1", true), ("2", false)] {
-        let order = order(&coordinator, id).timeout(BRIEFLY);
-        let transaction = with_timeout(order.start()).await.unwrap();
+    for (id, coordinator_waits) in [("1", true), ("2", false)] {
+        let builder = begin_order(&coordinator, id).timeout(SHORT_WAIT);
+        let transaction = with_timeout(builder.start()).await.unwrap();
         // The clock of a participant runs while it asks for the next task.
-        asked(&mut orders).await.yes().await.unwrap();
-        if waits {
-            assert_eq!(with_timeout(transaction.decision()).await.unwrap(), late);
+        next_vote_request(&mut orders).await.yes().await.unwrap();
+        if coordinator_waits {
+            assert_eq!(
+                with_timeout(transaction.decision()).await.unwrap(),
+                timed_out
+            );
         }
-        let decided = told(&mut orders).await;
-        assert_eq!(*decided.decision(), late);
+        let decided = next_decision(&mut orders).await;
+        assert_eq!(*decided.decision(), timed_out);
         decided.mark_applied().await.unwrap();
     }
     // Who comes back later hears of both, is asked for nothing, and may vote in vain.
     let mut stock = participant(&fixture, &client, "stock");
     for id in ["1", "2"] {
-        let decided = told(&mut stock).await;
-        assert_eq!((decided.id(), decided.decision()), (id, &late));
+        let decided = next_decision(&mut stock).await;
+        assert_eq!((decided.id(), decided.decision()), (id, &timed_out));
         decided.mark_applied().await.unwrap();
     }
     for transaction in coordinator.unfinished().await.unwrap() {
-        assert_eq!(finished(&transaction).await, late);
+        assert_eq!(run_to_completion(&transaction).await, timed_out);
     }
     drop((orders, stock));
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// What is on the server is all that a new process needs.
 #[tokio::test]
-async fn whoever_starts_again_is_where_he_was() {
+async fn coordinator_and_participants_resume_after_restart() {
     let fixture = fixture("again").await;
     let (operator, mut client) = (fixture.client().await, fixture.client().await);
-    let transaction = order(&coordinator(&fixture, &client), "1").start().await;
+    let transaction = begin_order(&coordinator(&fixture, &client), "1")
+        .start()
+        .await;
     transaction.unwrap();
     // Each process ends as if it was killed: nothing is sent, and its session is over.
     macro_rules! restart {
@@ -218,24 +233,24 @@ async fn whoever_starts_again_is_where_he_was() {
     }
     for _ in 0..2 {
         restart!();
-        let _unanswered = asked(&mut participant(&fixture, &client, "stock")).await;
+        let _ignored = next_vote_request(&mut participant(&fixture, &client, "stock")).await;
     }
-    let vote = asked(&mut participant(&fixture, &client, "stock")).await;
+    let vote = next_vote_request(&mut participant(&fixture, &client, "stock")).await;
     vote.yes().await.unwrap();
     restart!();
     // It has voted, and is not asked again.
-    waits(&mut participant(&fixture, &client, "stock")).await;
-    let vote = asked(&mut participant(&fixture, &client, "orders")).await;
+    assert_idle(&mut participant(&fixture, &client, "stock")).await;
+    let vote = next_vote_request(&mut participant(&fixture, &client, "orders")).await;
     vote.yes().await.unwrap();
-    for name in BOTH {
+    for name in PARTICIPANTS {
         for _ in 0..2 {
             restart!();
-            let decided = told(&mut participant(&fixture, &client, name)).await;
+            let decided = next_decision(&mut participant(&fixture, &client, name)).await;
             assert!(decided.decision().is_committed());
         }
-        let decided = told(&mut participant(&fixture, &client, name)).await;
+        let decided = next_decision(&mut participant(&fixture, &client, name)).await;
         decided.mark_applied().await.unwrap();
-        waits(&mut participant(&fixture, &client, name)).await;
+        assert_idle(&mut participant(&fixture, &client, name)).await;
     }
     for _ in 0..2 {
         restart!();
@@ -243,7 +258,7 @@ async fn whoever_starts_again_is_where_he_was() {
         assert_eq!(open.len(), 1);
         assert_eq!(
             (open[0].id(), open[0].participants()),
-            ("1", &BOTH.map(str::to_owned)[..])
+            ("1", &PARTICIPANTS.map(str::to_owned)[..])
         );
         assert!(open[0].decision().await.unwrap().is_committed());
     }
@@ -252,24 +267,24 @@ async fn whoever_starts_again_is_where_he_was() {
     found.finish().await.unwrap();
     // Once more changes nothing.
     found.finish().await.unwrap();
-    let gone = found.decision().await.unwrap_err();
+    let not_found = found.decision().await.unwrap_err();
     assert!(
-        matches!(gone.kind(), ErrorKind::TransactionNotFound),
-        "{gone}"
+        matches!(not_found.kind(), ErrorKind::TransactionNotFound),
+        "{not_found}"
     );
     assert!(coordinator.resume("1").await.unwrap().is_none());
     assert!(coordinator.unfinished().await.unwrap().is_empty());
-    until_empty(&fixture, &operator).await;
+    wait_clean(&fixture, &operator).await;
 }
 
 /// Each request of the coordinator and of a participant loses its connection, before the server has it or after.
 #[tokio::test]
-async fn each_request_may_lose_its_connection() {
+async fn transaction_commits_despite_disconnect_at_any_request() {
     let fixture = fixture("lost").await;
-    let (client, (unlucky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let faults = [RequestFate::Withheld, RequestFate::Delivered]
         .into_iter()
-        .flat_map(|reach| {
+        .flat_map(|fate| {
             [
                 (OpCode::MULTI, 3),
                 (OpCode::MULTI_READ, 3),
@@ -279,44 +294,41 @@ async fn each_request_may_lose_its_connection() {
                 (OpCode::GET_CHILDREN2, 1),
             ]
             .into_iter()
-            .flat_map(move |(op, count)| (1..=count).map(move |nth| (op, nth, reach)))
+            .flat_map(move |(op, count)| (1..=count).map(move |nth| (op, nth, fate)))
         });
     let faults: Vec<_> = faults.collect();
-    let steady = serves(participant(&fixture, &client, "orders"), faults.len());
-    for (number, (op, nth, reach)) in faults.into_iter().enumerate() {
+    let orders = spawn_yes_voter(participant(&fixture, &client, "orders"), faults.len());
+    for (number, (op, nth, fate)) in faults.into_iter().enumerate() {
         let connections = proxy.accepted();
-        proxy.disconnect_at_request(op, nth, reach);
-        let stock = serves(participant(&fixture, &unlucky, "stock"), 1);
-        let (id, coordinator) = (number.to_string(), coordinator(&fixture, &unlucky));
-        let transaction = with_timeout(order(&coordinator, &id).start())
+        proxy.disconnect_at_request(op, nth, fate);
+        let stock = spawn_yes_voter(participant(&fixture, &flaky, "stock"), 1);
+        let (id, coordinator) = (number.to_string(), coordinator(&fixture, &flaky));
+        let transaction = with_timeout(begin_order(&coordinator, &id).start())
             .await
             .unwrap();
-        let decision = finished(&transaction).await;
-        assert!(
-            decision.is_committed(),
-            "{op:?} {nth} {reach:?}: {decision}"
-        );
+        let decision = run_to_completion(&transaction).await;
+        assert!(decision.is_committed(), "{op:?} {nth} {fate:?}: {decision}");
         assert_eq!(with_timeout(stock).await.unwrap()[&id], decision);
         assert!(proxy.accepted() > connections, "{op:?} {nth} was not cut");
         proxy.heal();
     }
-    let told = with_timeout(steady).await.unwrap();
-    assert!(told.values().all(TransactionDecision::is_committed));
-    until_empty(&fixture, &client).await;
+    let decisions = with_timeout(orders).await.unwrap();
+    assert!(decisions.values().all(TransactionDecision::is_committed));
+    wait_clean(&fixture, &client).await;
 }
 
 /// Whatever is dropped anywhere can be done again, and leads to the same decision.
 #[tokio::test]
-async fn what_is_dropped_anywhere_can_be_done_again() {
-    const WAYS: usize = 12;
+async fn cancelled_operations_can_be_retried() {
+    const DROP_POINTS: usize = 12;
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
-    let [mut orders, mut stock] = BOTH.map(|name| participant(&fixture, &client, name));
-    for (way, id) in drop_points(WAYS).zip(0..) {
+    let [mut orders, mut stock] = PARTICIPANTS.map(|name| participant(&fixture, &client, name));
+    for (drop_point, id) in drop_points(DROP_POINTS).zip(0..) {
         let id = id.to_string();
-        drop(with_timeout(drop_at(order(&coordinator, &id).start(), way)).await);
-        let transaction = match with_timeout(order(&coordinator, &id).start()).await {
+        drop(with_timeout(drop_at(begin_order(&coordinator, &id).start(), drop_point)).await);
+        let transaction = match with_timeout(begin_order(&coordinator, &id).start()).await {
             Ok(transaction) => transaction,
             Err(error) => {
                 assert!(
@@ -327,94 +339,107 @@ async fn what_is_dropped_anywhere_can_be_done_again() {
             }
         };
         // Nothing is decided yet, so this waits, unless it is dropped before.
-        let waited = tokio::time::timeout(BRIEFLY, drop_at(transaction.decision(), way)).await;
+        let waited =
+            tokio::time::timeout(SHORT_WAIT, drop_at(transaction.decision(), drop_point)).await;
         assert!(!matches!(waited, Ok(Some(_))));
         for participant in [&mut orders, &mut stock] {
             let task =
-                match tokio::time::timeout(WAIT_TIMEOUT, drop_at(participant.next(), way)).await {
+                match tokio::time::timeout(WAIT_TIMEOUT, drop_at(participant.next(), drop_point))
+                    .await
+                {
                     Ok(Some(task)) => task.unwrap().unwrap(),
-                    _ => next(participant).await,
+                    _ => next_task(participant).await,
                 };
             let TransactionTask::Vote(vote) = task else {
                 panic!("{task:?}, and nothing is decided");
             };
-            drop(with_timeout(drop_at(vote.yes(), way)).await);
+            drop(with_timeout(drop_at(vote.yes(), drop_point)).await);
             with_timeout(vote.yes()).await.unwrap();
         }
         for participant in [&mut orders, &mut stock] {
-            let decided = told(participant).await;
+            let decided = next_decision(participant).await;
             assert!(decided.decision().is_committed());
-            drop(with_timeout(drop_at(decided.mark_applied(), way)).await);
+            drop(with_timeout(drop_at(decided.mark_applied(), drop_point)).await);
             with_timeout(decided.mark_applied()).await.unwrap();
         }
-        drop(with_timeout(drop_at(transaction.wait_applied(), way)).await);
+        drop(with_timeout(drop_at(transaction.wait_applied(), drop_point)).await);
         with_timeout(transaction.wait_applied()).await.unwrap();
-        drop(with_timeout(drop_at(transaction.finish(), way)).await);
+        drop(with_timeout(drop_at(transaction.finish(), drop_point)).await);
         with_timeout(transaction.finish()).await.unwrap();
     }
     drop((orders, stock));
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// R4, R16: what was decided while a participant was cut off, or without a session, is told.
 #[tokio::test]
-async fn fs_r16_a_decision_behind_a_lost_connection_is_told() {
+async fn fs_r16_decision_made_during_outage_is_delivered() {
     let fixture = fixture("cut").await;
-    let (client, (cut_off, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let coordinator = coordinator(&fixture, &client);
     let mut orders = participant(&fixture, &client, "orders");
-    let mut stock = participant(&fixture, &cut_off, "stock");
+    let mut stock = participant(&fixture, &flaky, "stock");
     for (id, loses_session) in [("1", false), ("2", true)] {
-        let transaction = with_timeout(order(&coordinator, id).start()).await.unwrap();
-        asked(&mut stock).await.yes().await.unwrap();
+        let transaction = with_timeout(begin_order(&coordinator, id).start())
+            .await
+            .unwrap();
+        next_vote_request(&mut stock).await.yes().await.unwrap();
         proxy.stall(Direction::ToServer, true);
         proxy.stall(Direction::ToClient, true);
-        asked(&mut orders).await.yes().await.unwrap();
-        told(&mut orders).await.mark_applied().await.unwrap();
+        next_vote_request(&mut orders).await.yes().await.unwrap();
+        next_decision(&mut orders)
+            .await
+            .mark_applied()
+            .await
+            .unwrap();
         if loses_session {
-            fixture.kill_session(&cut_off).await;
+            fixture.kill_session(&flaky).await;
         }
         proxy.disconnect_all();
         proxy.heal();
-        let decided = told(&mut stock).await;
+        let decided = next_decision(&mut stock).await;
         assert!(decided.decision().is_committed());
         decided.mark_applied().await.unwrap();
-        assert!(finished(&transaction).await.is_committed());
+        assert!(run_to_completion(&transaction).await.is_committed());
     }
     drop((orders, stock));
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// R7, R15: a transaction costs its own participants, however many others are open.
 #[tokio::test]
-async fn fs_r15_others_cost_nothing() {
+async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     const OTHERS: usize = 300;
     let fixture = fixture("cost").await;
     let client = fixture.client().await;
-    let (bystander, unconcerned) = fixture.proxied(LONG_SESSION).await;
-    let (concerned, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (bystander, bystander_proxy) = fixture.proxied(LONG_SESSION).await;
+    let (involved, proxy) = fixture.proxied(LONG_SESSION).await;
     let coordinator = coordinator(&fixture, &client);
     let mut shipping = participant(&fixture, &bystander, "shipping");
-    waits(&mut shipping).await;
+    assert_idle(&mut shipping).await;
     for id in 0..OTHERS {
         let other = coordinator
             .begin(&format!("other-{id}"))
             .timeout(LONG_SESSION * 10);
         other.participant("orders", "").start().await.unwrap();
     }
-    let mut stock = participant(&fixture, &concerned, "stock");
-    waits(&mut stock).await;
-    let bystander_before = requests_when_idle(&mut shipping, &bystander, &unconcerned).await;
-    let before = requests_when_idle(&mut stock, &concerned, &proxy).await;
-    let only = coordinator.begin("own").participant("stock", "3");
-    let transaction = with_timeout(only.start()).await.unwrap();
-    asked(&mut stock).await.yes().await.unwrap();
-    told(&mut stock).await.mark_applied().await.unwrap();
-    assert!(finished(&transaction).await.is_committed());
-    let bystander_after = requests_when_idle(&mut shipping, &bystander, &unconcerned).await;
+    let mut stock = participant(&fixture, &involved, "stock");
+    assert_idle(&mut stock).await;
+    let bystander_before = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
+    let before = requests_when_idle(&mut stock, &involved, &proxy).await;
+    let builder = coordinator.begin("own").participant("stock", "3");
+    let transaction = with_timeout(builder.start()).await.unwrap();
+    next_vote_request(&mut stock).await.yes().await.unwrap();
+    next_decision(&mut stock)
+        .await
+        .mark_applied()
+        .await
+        .unwrap();
+    assert!(run_to_completion(&transaction).await.is_committed());
+    let bystander_after = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
     assert_eq!(bystander_after, bystander_before, "others were woken");
     // Read what is asked; read the record and the own node, and vote; read the decision; delete the own node.
-    assert_eq!(stable_request_count(&concerned, &proxy).await - before, 6);
+    assert_eq!(stable_request_count(&involved, &proxy).await - before, 6);
     for transaction in coordinator.unfinished().await.unwrap() {
         client
             .delete(format!(
@@ -430,89 +455,95 @@ async fn fs_r15_others_cost_nothing() {
 
 /// R20: the server deletes lists that are empty, at any time.
 #[tokio::test]
-async fn fs_r20_lists_that_are_collected_are_made_again() {
+async fn fs_r20_deleted_containers_are_recreated() {
     let fixture = fixture("collected").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
-    let told = BOTH.map(|name| serves(participant(&fixture, &client, name), 5));
+    let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 5));
     for id in 0..5 {
-        let transaction = with_timeout(order(&coordinator, &id.to_string()).start())
+        let transaction = with_timeout(begin_order(&coordinator, &id.to_string()).start())
             .await
             .unwrap();
-        assert!(finished(&transaction).await.is_committed());
+        assert!(run_to_completion(&transaction).await.is_committed());
         client.delete(&fixture.path).with_children().await.unwrap();
     }
-    for told in told {
-        assert_eq!(with_timeout(told).await.unwrap().len(), 5);
+    for voter in voters {
+        assert_eq!(with_timeout(voter).await.unwrap().len(), 5);
     }
 }
 
 /// An operator can end a transaction, or give a participant up.
 #[tokio::test]
-async fn nodes_that_somebody_deletes_keep_nobody() {
+async fn externally_deleted_nodes_do_not_block_transaction() {
     let fixture = fixture("deleted").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
     let mut orders = participant(&fixture, &client, "orders");
-    let first = order(&coordinator, "1").timeout(BRIEFLY).start();
+    let first = begin_order(&coordinator, "1").timeout(SHORT_WAIT).start();
     let first = with_timeout(first).await.unwrap();
-    let vote = asked(&mut orders).await;
+    let vote = next_vote_request(&mut orders).await;
     client
         .delete(format!("{}/transactions/1", fixture.path))
         .with_children()
         .await
         .unwrap();
     vote.yes().await.unwrap();
-    let decided = told(&mut orders).await;
+    let decided = next_decision(&mut orders).await;
     let removed = TransactionDecision::Aborted(AbortReason::NodeDeleted);
     assert_eq!(*decided.decision(), removed);
     decided.mark_applied().await.unwrap();
-    let gone = with_timeout(first.decision()).await.unwrap_err();
+    let not_found = with_timeout(first.decision()).await.unwrap_err();
     assert!(
-        matches!(gone.kind(), ErrorKind::TransactionNotFound),
-        "{gone}"
+        matches!(not_found.kind(), ErrorKind::TransactionNotFound),
+        "{not_found}"
     );
 
-    let second = order(&coordinator, "2").timeout(BRIEFLY).start();
+    let second = begin_order(&coordinator, "2").timeout(SHORT_WAIT).start();
     let second = with_timeout(second).await.unwrap();
-    asked(&mut orders).await.yes().await.unwrap();
+    next_vote_request(&mut orders).await.yes().await.unwrap();
     let list = format!("{}/participants/stock", fixture.path);
     client.delete(list).with_children().await.unwrap();
-    let decided = told(&mut orders).await;
+    let decided = next_decision(&mut orders).await;
     assert!(!decided.decision().is_committed());
     decided.mark_applied().await.unwrap();
-    finished(&second).await;
+    run_to_completion(&second).await;
     drop(orders);
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// R1: a coordinating process that was away too long begins nothing.
 #[tokio::test]
-async fn fs_r1_a_former_coordinator_begins_nothing() {
+async fn fs_r1_stale_coordinator_cannot_start_transaction() {
     let fixture = fixture("former").await;
     let client = fixture.client().await;
-    let [former, present] = [(); 2].map(|()| coordinator(&fixture, &client));
-    let first = with_timeout(order(&former, "1").start()).await.unwrap();
-    assert!(present.resume("2").await.unwrap().is_none());
-    let refused = with_timeout(order(&former, "2").start()).await.unwrap_err();
+    let [former, current] = [(); 2].map(|()| coordinator(&fixture, &client));
+    let first = with_timeout(begin_order(&former, "1").start())
+        .await
+        .unwrap();
+    assert!(current.resume("2").await.unwrap().is_none());
+    let rejected = with_timeout(begin_order(&former, "2").start())
+        .await
+        .unwrap_err();
     assert!(
-        matches!(refused.kind(), ErrorKind::NotCoordinator),
-        "{refused}"
+        matches!(rejected.kind(), ErrorKind::NotCoordinator),
+        "{rejected}"
     );
-    let second = with_timeout(order(&present, "2").start()).await.unwrap();
-    let told = BOTH.map(|name| serves(participant(&fixture, &client, name), 2));
+    let second = with_timeout(begin_order(&current, "2").start())
+        .await
+        .unwrap();
+    let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 2));
     // What it has begun before goes on.
     for transaction in [first, second] {
-        assert!(finished(&transaction).await.is_committed());
+        assert!(run_to_completion(&transaction).await.is_committed());
     }
-    for told in told {
-        with_timeout(told).await.unwrap();
+    for voter in voters {
+        with_timeout(voter).await.unwrap();
     }
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_a_transaction_is_refused() {
+async fn invalid_transactions_and_conflicting_votes_are_rejected() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);
@@ -526,24 +557,33 @@ async fn what_cannot_be_a_transaction_is_refused() {
         coordinator.begin("1").start(),
         ErrorKind::InvalidArgument(_)
     );
-    let twice = order(&coordinator, "1").participant("stock", "");
-    refused!(twice.start(), ErrorKind::InvalidArgument(_));
-    refused!(order(&coordinator, "a/b").start(), ErrorKind::BadName(_));
-    refused!(order(&coordinator, "..").start(), ErrorKind::BadPath(_));
+    let duplicate = begin_order(&coordinator, "1").participant("stock", "");
+    refused!(duplicate.start(), ErrorKind::InvalidArgument(_));
+    refused!(
+        begin_order(&coordinator, "a/b").start(),
+        ErrorKind::BadName(_)
+    );
+    refused!(
+        begin_order(&coordinator, "..").start(),
+        ErrorKind::BadPath(_)
+    );
     refused!(coordinator.resume(""), ErrorKind::BadName(_));
-    let large = order(&coordinator, "1").participant("third", vec![0; 1 << 20]);
+    let large = begin_order(&coordinator, "1").participant("third", vec![0; 1 << 20]);
     refused!(large.start(), ErrorKind::TooLarge { .. });
-    let transaction = with_timeout(order(&coordinator, "1").start())
+    let transaction = with_timeout(begin_order(&coordinator, "1").start())
         .await
         .unwrap();
     refused!(
-        order(&coordinator, "1").start(),
+        begin_order(&coordinator, "1").start(),
         ErrorKind::TransactionExists
     );
 
     // Two processes under one name.
     let [mut one, mut other] = ["stock"; 2].map(|name| participant(&fixture, &client, name));
-    let (one, other) = (asked(&mut one).await, asked(&mut other).await);
+    let (one, other) = (
+        next_vote_request(&mut one).await,
+        next_vote_request(&mut other).await,
+    );
     one.yes().await.unwrap();
     refused!(other.no("none left"), ErrorKind::ConflictingVote);
 
@@ -557,51 +597,63 @@ async fn what_cannot_be_a_transaction_is_refused() {
 
 /// The longest time there is is no limit, and is written down so that everybody can read it.
 #[tokio::test]
-async fn a_transaction_may_have_no_time_limit() {
+async fn transaction_with_max_timeout_commits() {
     let fixture = fixture("no-limit").await;
     let client = fixture.client().await;
-    let told = BOTH.map(|name| serves(participant(&fixture, &client, name), 1));
-    let order = order(&coordinator(&fixture, &client), "1").timeout(Duration::MAX);
-    let transaction = with_timeout(order.start()).await.unwrap();
-    assert!(finished(&transaction).await.is_committed());
-    for told in told {
-        with_timeout(told).await.unwrap();
+    let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 1));
+    let builder = begin_order(&coordinator(&fixture, &client), "1").timeout(Duration::MAX);
+    let transaction = with_timeout(builder.start()).await.unwrap();
+    assert!(run_to_completion(&transaction).await.is_committed());
+    for voter in voters {
+        with_timeout(voter).await.unwrap();
     }
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }
 
 /// The answer to `finish` is lost, and the id is used again before the connection is back: the later transaction stays.
 #[tokio::test]
-async fn a_repeated_end_forgets_no_later_transaction() {
+async fn retried_finish_does_not_delete_transaction_with_reused_id() {
     let fixture = fixture("id-again").await;
-    let (client, (cut_off, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let former = coordinator(&fixture, &cut_off);
+    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let former = coordinator(&fixture, &flaky);
     let mut orders = participant(&fixture, &client, "orders");
-    let first = with_timeout(order(&former, "1").start()).await.unwrap();
-    asked(&mut orders).await.no("closed").await.unwrap();
-    told(&mut orders).await.mark_applied().await.unwrap();
+    let first = with_timeout(begin_order(&former, "1").start())
+        .await
+        .unwrap();
+    next_vote_request(&mut orders)
+        .await
+        .no("closed")
+        .await
+        .unwrap();
+    next_decision(&mut orders)
+        .await
+        .mark_applied()
+        .await
+        .unwrap();
     assert!(!with_timeout(first.decision()).await.unwrap().is_committed());
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let finishing = tokio::spawn(async move { first.finish().await });
-    let present = coordinator(&fixture, &client);
+    let current = coordinator(&fixture, &client);
     eventually("it is finished", WAIT_TIMEOUT, async || {
-        let found = present.resume("1").await.unwrap();
+        let found = current.resume("1").await.unwrap();
         found.is_none().then_some(())
     })
     .await;
-    let second = with_timeout(order(&present, "1").start()).await.unwrap();
+    let second = with_timeout(begin_order(&current, "1").start())
+        .await
+        .unwrap();
     proxy.heal();
     with_timeout(finishing).await.unwrap().unwrap();
     // One of them hears of the end of the first one only now.
     let mut stock = participant(&fixture, &client, "stock");
-    let decided = told(&mut stock).await;
+    let decided = next_decision(&mut stock).await;
     assert!(!decided.decision().is_committed());
     decided.mark_applied().await.unwrap();
-    let told = [orders, stock].map(|participant| serves(participant, 1));
-    assert!(finished(&second).await.is_committed());
-    for told in told {
-        with_timeout(told).await.unwrap();
+    let voters = [orders, stock].map(|participant| spawn_yes_voter(participant, 1));
+    assert!(run_to_completion(&second).await.is_committed());
+    for voter in voters {
+        with_timeout(voter).await.unwrap();
     }
-    until_empty(&fixture, &client).await;
+    wait_clean(&fixture, &client).await;
 }

@@ -29,22 +29,22 @@ fn range(from: i64, to: i64) -> Range {
     Range { from, to, names }
 }
 
-fn is_bad_value(error: &Error, path: &str) -> bool {
+fn is_deserialize_error(error: &Error, path: &str) -> bool {
     matches!(error.kind(), ErrorKind::Deserialize(_)) && error.path() == path
 }
 
 /// CURATOR-606, R18: several clients, whose replies get lost now and then, change one value. Each change rests on the one before, so none is lost, and
 /// none is made twice.
 #[tokio::test]
-async fn curator_606_an_update_rests_on_what_it_was_given() {
+async fn curator_606_concurrent_updates_apply_exactly_once() {
     const CLIENTS: i64 = 3;
     const UPDATES: i64 = 20;
     let fixture = fixture("update").await;
-    let mut updating = Vec::new();
+    let mut tasks = Vec::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let node = Node::<Range>::new(&client, &fixture.path).unwrap();
-        updating.push(tokio::spawn(async move {
+        tasks.push(tokio::spawn(async move {
             let mut seen = Vec::new();
             for round in 0..UPDATES {
                 if round % 5 == 0 {
@@ -62,7 +62,7 @@ async fn curator_606_an_update_rests_on_what_it_was_given() {
         }));
     }
     let mut seen = Vec::new();
-    for updates in updating {
+    for updates in tasks {
         seen.extend(updates.await.unwrap());
     }
     seen.sort_unstable();
@@ -71,7 +71,7 @@ async fn curator_606_an_update_rests_on_what_it_was_given() {
 
 /// CURATOR-609: what the node holds does not matter. Others have receipts below it, and go on.
 #[tokio::test]
-async fn curator_609_a_node_is_deleted_whatever_it_holds() {
+async fn curator_609_delete_succeeds_regardless_of_node_data() {
     let fixture = fixture("delete").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = format!("{}/value", fixture.path);
@@ -80,19 +80,19 @@ async fn curator_609_a_node_is_deleted_whatever_it_holds() {
     assert!(node.initialize(&range(1, 2)).await.unwrap());
     assert!(!node.initialize(&range(3, 4)).await.unwrap());
     let other = fixture.client().await;
-    let theirs = Node::<Range>::new(&other, &path).unwrap();
-    let wider = |range: &mut Range| range.to += 1;
+    let other_node = Node::<Range>::new(&other, &path).unwrap();
+    let widen = |range: &mut Range| range.to += 1;
     assert_eq!(
-        with_timeout(theirs.update(wider)).await.unwrap(),
+        with_timeout(other_node.update(widen)).await.unwrap(),
         Some(range(1, 3))
     );
     other.set_data(&path, "no range").await.unwrap();
     client.sync(&path).await.unwrap();
     for error in [
         node.get().await.unwrap_err(),
-        with_timeout(node.update(wider)).await.unwrap_err(),
+        with_timeout(node.update(widen)).await.unwrap_err(),
     ] {
-        assert!(is_bad_value(&error, &path), "{error}");
+        assert!(is_deserialize_error(&error, &path), "{error}");
     }
 
     // The answer is lost, and somebody makes the node anew before the request could be repeated.
@@ -107,7 +107,7 @@ async fn curator_609_a_node_is_deleted_whatever_it_holds() {
         (is_gone && proxy.open() == 0).then_some(())
     })
     .await;
-    with_timeout(theirs.set(&range(5, 6))).await.unwrap();
+    with_timeout(other_node.set(&range(5, 6))).await.unwrap();
     proxy.refuse(false);
     assert!(with_timeout(deleting).await.unwrap().unwrap());
     client.sync(&path).await.unwrap();
@@ -121,61 +121,61 @@ async fn curator_609_a_node_is_deleted_whatever_it_holds() {
 
 /// R16: also what was written behind a lost connection.
 #[tokio::test]
-async fn fs_r16_a_node_is_followed() {
+async fn fs_r16_node_changes_include_writes_during_outage() {
     let fixture = fixture("node-changes").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let other = fixture.client().await;
     let node = Node::<Range>::new(&client, &fixture.path).unwrap();
-    let theirs = Node::<Range>::new(&other, &fixture.path).unwrap();
+    let other_node = Node::<Range>::new(&other, &fixture.path).unwrap();
     let mut changes = node.changes();
     let mut next = async || with_timeout(changes.next()).await.unwrap();
     assert_eq!(next().await.unwrap(), None);
-    theirs.set(&range(1, 2)).await.unwrap();
+    other_node.set(&range(1, 2)).await.unwrap();
     assert_eq!(next().await.unwrap(), Some(range(1, 2)));
     other.set_data(&fixture.path, "").await.unwrap();
     let error = next().await.unwrap_err();
-    assert!(is_bad_value(&error, &fixture.path), "{error}");
+    assert!(is_deserialize_error(&error, &fixture.path), "{error}");
     proxy.refuse(true);
     proxy.disconnect_all();
-    theirs.set(&range(3, 4)).await.unwrap();
+    other_node.set(&range(3, 4)).await.unwrap();
     proxy.refuse(false);
     assert_eq!(next().await.unwrap(), Some(range(3, 4)));
-    theirs.delete().await.unwrap();
+    other_node.delete().await.unwrap();
     assert_eq!(next().await.unwrap(), None);
     client.close().await.unwrap();
     assert!(next().await.unwrap_err().is_closed());
     assert!(with_timeout(changes.next()).await.is_none());
 }
 
-async fn next<T: Debug + Send + Sync>(
+async fn next_value<T: Debug + Send + Sync>(
     changes: &mut ConfigurationChanges<T>,
 ) -> Result<Arc<T>, Error> {
     with_timeout(changes.next()).await.unwrap()
 }
 
 /// Reads until there is such a value.
-async fn until(changes: &mut ConfigurationChanges<Range>, wanted: &Range) {
-    while *next(changes).await.unwrap() != *wanted {}
+async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Range) {
+    while *next_value(changes).await.unwrap() != *expected {}
 }
 
 /// CURATOR-675: whoever waits for a value is told why there is none.
 #[tokio::test]
-async fn curator_675_the_last_good_value_stays_and_the_bad_one_is_named() {
+async fn curator_675_invalid_key_is_reported_and_last_good_value_kept() {
     let fixture = fixture("bad-value").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = format!("{}/config", fixture.path);
     let config = Configuration::<Range>::start(&client, &path).unwrap();
     let error = with_timeout(config.fetch_latest()).await.unwrap_err();
-    assert!(is_bad_value(&error, &path), "{error}");
+    assert!(is_deserialize_error(&error, &path), "{error}");
     assert!(config.get().is_none());
     let error = with_timeout(config.update(|_| ())).await.unwrap_err();
-    assert!(is_bad_value(&error, &path), "{error}");
+    assert!(is_deserialize_error(&error, &path), "{error}");
     let mut changes = config.changes();
-    assert!(next(&mut changes).await.is_err());
+    assert!(next_value(&mut changes).await.is_err());
 
     assert!(with_timeout(config.initialize(&range(1, 5))).await.unwrap());
     assert!(!with_timeout(config.initialize(&range(2, 5))).await.unwrap());
-    assert_eq!(*next(&mut changes).await.unwrap(), range(1, 5));
+    assert_eq!(*next_value(&mut changes).await.unwrap(), range(1, 5));
     assert_eq!(
         *with_timeout(config.fetch_latest()).await.unwrap(),
         range(1, 5)
@@ -183,20 +183,20 @@ async fn curator_675_the_last_good_value_stays_and_the_bad_one_is_named() {
 
     let to = format!("{path}/to");
     other.set_data(&to, "many").await.unwrap();
-    let error = next(&mut changes).await.unwrap_err();
-    assert!(is_bad_value(&error, &to), "{error}");
-    assert!(is_bad_value(&config.last_error().unwrap(), &to));
+    let error = next_value(&mut changes).await.unwrap_err();
+    assert!(is_deserialize_error(&error, &to), "{error}");
+    assert!(is_deserialize_error(&config.last_error().unwrap(), &to));
     assert_eq!(*config.get().unwrap(), range(1, 5));
     let error = with_timeout(config.fetch_latest()).await.unwrap_err();
-    assert!(is_bad_value(&error, &to), "{error}");
+    assert!(is_deserialize_error(&error, &to), "{error}");
     let error = with_timeout(config.update(|range| range.to = 7))
         .await
         .unwrap_err();
-    assert!(is_bad_value(&error, &to), "{error}");
+    assert!(is_deserialize_error(&error, &to), "{error}");
 
-    let mended = Node::<i64>::new(&other, &to).unwrap();
-    with_timeout(mended.set(&9)).await.unwrap();
-    assert_eq!(*next(&mut changes).await.unwrap(), range(1, 9));
+    let to_node = Node::<i64>::new(&other, &to).unwrap();
+    with_timeout(to_node.set(&9)).await.unwrap();
+    assert_eq!(*next_value(&mut changes).await.unwrap(), range(1, 9));
     assert!(config.last_error().is_none() && config.state().is_live());
 
     // A key that this version of the program does not know.
@@ -220,23 +220,23 @@ async fn curator_675_the_last_good_value_stays_and_the_bad_one_is_named() {
 /// R16, R18: two keys are written in one transaction each time, by clients whose connections and replies get lost. Nobody is ever told of a half, and
 /// each change is made once.
 #[tokio::test]
-async fn fs_r18_keys_change_together_and_once() {
+async fn fs_r18_multi_key_updates_apply_atomically_and_once() {
     const CLIENTS: i64 = 3;
     const UPDATES: i64 = 12;
     let fixture = fixture("together").await;
     let client = fixture.client().await;
     let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
     assert!(with_timeout(config.initialize(&range(0, 0))).await.unwrap());
-    let mut following = Vec::new();
+    let mut tasks = Vec::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
-        let (follower, proxy) = (config.clone(), Arc::new(proxy));
+        let (subscriber, proxy) = (config.clone(), Arc::new(proxy));
         let network = Arc::clone(&proxy);
-        following.push(tokio::spawn(async move {
-            let (mut changes, mut last) = (follower.changes(), 0);
+        tasks.push(tokio::spawn(async move {
+            let (mut changes, mut last) = (subscriber.changes(), 0);
             while last < CLIENTS * UPDATES {
-                let now = next(&mut changes).await.unwrap();
+                let now = next_value(&mut changes).await.unwrap();
                 assert!(
                     now.from == -now.to && now.to >= last,
                     "{now:?} after {last}"
@@ -245,7 +245,7 @@ async fn fs_r18_keys_change_together_and_once() {
             }
             drop(network);
         }));
-        following.push(tokio::spawn(async move {
+        tasks.push(tokio::spawn(async move {
             for round in 0..UPDATES {
                 match round % 4 {
                     0 => proxy.drop_next_reply(OpCode::MULTI, true),
@@ -260,7 +260,7 @@ async fn fs_r18_keys_change_together_and_once() {
             }
         }));
     }
-    for task in following {
+    for task in tasks {
         with_timeout(task).await.unwrap();
     }
     let read = async |key: &str| {
@@ -274,7 +274,7 @@ async fn fs_r18_keys_change_together_and_once() {
 
 /// So many keys that they are read one part after the other, while the next transaction writes them all again.
 #[tokio::test]
-async fn no_half_of_a_transaction_is_told() {
+async fn fetch_latest_never_returns_partial_transaction() {
     const KEYS: u16 = 150;
     const LAST: u32 = 100;
     let fixture = fixture("halves").await;
@@ -306,7 +306,7 @@ async fn no_half_of_a_transaction_is_told() {
 
 /// Each of two clients looks at the key that the other one writes. If both changes were made, the range would end before it begins.
 #[tokio::test]
-async fn a_change_rests_on_all_that_was_read() {
+async fn concurrent_updates_do_not_cause_write_skew() {
     let fixture = fixture("skew").await;
     for round in 0..10 {
         let path = format!("{}/{round}", fixture.path);
@@ -327,25 +327,25 @@ async fn a_change_rests_on_all_that_was_read() {
 
 /// R4, R17: changes behind the end of a session are told in the next one.
 #[tokio::test]
-async fn fs_r17_a_configuration_outlives_its_session() {
+async fn fs_r17_configuration_survives_session_expiry() {
     let fixture = fixture("session").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
     assert!(with_timeout(config.initialize(&range(1, 2))).await.unwrap());
     with_timeout(config.fetch_latest()).await.unwrap();
     let mut changes = config.changes();
-    until(&mut changes, &range(1, 2)).await;
+    wait_for_value(&mut changes, &range(1, 2)).await;
     fixture.kill_session(&client).await;
     let to = Node::<i64>::new(&other, format!("{}/to", fixture.path)).unwrap();
     with_timeout(to.set(&3)).await.unwrap();
-    until(&mut changes, &range(1, 3)).await;
+    wait_for_value(&mut changes, &range(1, 3)).await;
     let now = with_timeout(config.update(|range| range.from = 0))
         .await
         .unwrap();
     assert_eq!(now, range(0, 3));
-    until(&mut changes, &now).await;
+    wait_for_value(&mut changes, &now).await;
     client.close().await.unwrap();
-    assert!(next(&mut changes).await.unwrap_err().is_closed());
+    assert!(next_value(&mut changes).await.unwrap_err().is_closed());
     assert!(with_timeout(changes.next()).await.is_none());
     assert_eq!(*config.get().unwrap(), now);
     let error = with_timeout(config.update(|_| ())).await.unwrap_err();
@@ -354,16 +354,16 @@ async fn fs_r17_a_configuration_outlives_its_session() {
 
 /// Also while it is used: no watch and no receipt is left behind.
 #[tokio::test]
-async fn a_configuration_that_is_dropped_leaves_nothing() {
+async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     let fixture = fixture("dropped").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
     assert!(with_timeout(config.initialize(&range(0, 0))).await.unwrap());
     with_timeout(config.fetch_latest()).await.unwrap();
     let mut changes = config.changes();
-    until(&mut changes, &range(0, 0)).await;
-    for when in drop_points(12) {
-        let _ = with_timeout(drop_at(config.update(|range| range.to += 1), when)).await;
+    wait_for_value(&mut changes, &range(0, 0)).await;
+    for drop_point in drop_points(12) {
+        let _ = with_timeout(drop_at(config.update(|range| range.to += 1), drop_point)).await;
     }
     drop(config);
     while with_timeout(changes.next()).await.is_some() {}
@@ -376,14 +376,14 @@ async fn a_configuration_that_is_dropped_leaves_nothing() {
 
 /// A node that this client may not read is no key for it. It is told what is in its way, and does not try for ever.
 #[tokio::test]
-async fn what_cannot_be_seen_is_in_the_way_and_told() {
+async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     let fixture = fixture("hidden").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let config = Configuration::<Range>::start(&client, &fixture.path).unwrap();
     assert!(with_timeout(config.initialize(&range(1, 2))).await.unwrap());
     other.add_auth("digest", "bob:secret").await.unwrap();
     let names = format!("{}/names", fixture.path);
-    create_hidden(&other, &names).await;
+    create_unreadable(&other, &names).await;
     let add = |range: &mut Range| range.names = [("a".to_owned(), 1)].into();
     let error = with_timeout(config.update(add)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS), "{error}");
@@ -396,25 +396,25 @@ async fn what_cannot_be_seen_is_in_the_way_and_told() {
         .await
         .unwrap();
     let error = with_timeout(config.update(add)).await.unwrap_err();
-    let is_in_the_way = matches!(
+    let is_conflict = matches!(
         error.kind(),
         ErrorKind::NodeKindConflict { ephemeral: true }
     );
-    assert!(is_in_the_way && error.path() == names, "{error}");
+    assert!(is_conflict && error.path() == names, "{error}");
 }
 
 /// Nothing can be read until somebody permits it. That is told, and tried again.
 #[tokio::test]
-async fn a_refusal_is_told_until_it_is_over() {
+async fn configuration_reports_no_auth_until_acl_allows_reads() {
     let fixture = fixture("refused").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     other.add_auth("digest", "bob:secret").await.unwrap();
-    create_hidden(&other, &fixture.path).await;
+    create_unreadable(&other, &fixture.path).await;
     client.sync(&fixture.path).await.unwrap();
     let config = Configuration::<BTreeMap<String, u8>>::start(&client, &fixture.path).unwrap();
     let mut changes = config.changes();
     for error in [
-        next(&mut changes).await.unwrap_err(),
+        next_value(&mut changes).await.unwrap_err(),
         with_timeout(config.fetch_latest()).await.unwrap_err(),
         config.last_error().unwrap(),
     ] {
@@ -422,11 +422,11 @@ async fn a_refusal_is_told_until_it_is_over() {
     }
     let open = other.set_acl(&fixture.path, vec![Acl::open_unsafe()]);
     open.await.unwrap();
-    while next(&mut changes).await.is_err() {}
+    while next_value(&mut changes).await.is_err() {}
     assert!(config.last_error().is_none() && config.get().unwrap().is_empty());
 }
 
-async fn create_hidden(client: &Client, path: &str) {
+async fn create_unreadable(client: &Client, path: &str) {
     client.sync(path).await.unwrap();
     let create = client.create(path, "{}").acl(vec![Acl::creator_all()]);
     create.await.unwrap();
@@ -434,7 +434,7 @@ async fn create_hidden(client: &Client, path: &str) {
 
 /// GitHub 1246, GitHub 1256: keys of any depth are there with the first value, and in no other place.
 #[tokio::test]
-async fn github_1246_the_first_value_has_all_keys() {
+async fn github_1246_first_value_includes_nested_keys() {
     let fixture = fixture("deep").await;
     let client = fixture.client().await;
     for (key, data) in [
@@ -453,7 +453,7 @@ async fn github_1246_the_first_value_has_all_keys() {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Pace {
+struct Settings {
     seconds: f64,
     #[serde(default, alias = "color")]
     colour: String,
@@ -461,32 +461,37 @@ struct Pace {
 
 /// Once it was written nobody could change anything any more.
 #[tokio::test]
-async fn what_nobody_could_read_is_not_written() {
+async fn value_that_does_not_round_trip_is_not_written() {
     let fixture = fixture("unreadable").await;
     let client = fixture.client().await;
     let node = Node::<f64>::new(&client, format!("{}/node", fixture.path)).unwrap();
-    let config = Configuration::<Pace>::start(&client, format!("{}/all", fixture.path)).unwrap();
-    let pace = |seconds| Pace {
+    let config =
+        Configuration::<Settings>::start(&client, format!("{}/all", fixture.path)).unwrap();
+    let settings = |seconds| Settings {
         seconds,
         colour: "red".into(),
     };
-    let is_refused = |error: Error| {
-        let is_unwritable = matches!(error.kind(), ErrorKind::Serialize(_));
+    let assert_rejected = |error: Error| {
+        let is_serialize_error = matches!(error.kind(), ErrorKind::Serialize(_));
         assert!(
-            is_unwritable && error.to_string().contains("nobody could read"),
+            is_serialize_error && error.to_string().contains("nobody could read"),
             "{error}"
         );
     };
-    for endless in [f64::INFINITY, f64::NAN] {
-        is_refused(with_timeout(node.set(&endless)).await.unwrap_err());
-        is_refused(
-            with_timeout(config.initialize(&pace(endless)))
+    for non_finite in [f64::INFINITY, f64::NAN] {
+        assert_rejected(with_timeout(node.set(&non_finite)).await.unwrap_err());
+        assert_rejected(
+            with_timeout(config.initialize(&settings(non_finite)))
                 .await
                 .unwrap_err(),
         );
     }
-    assert!(with_timeout(config.initialize(&pace(1.0))).await.unwrap());
-    is_refused(
+    assert!(
+        with_timeout(config.initialize(&settings(1.0)))
+            .await
+            .unwrap()
+    );
+    assert_rejected(
         with_timeout(config.update(|now| now.seconds = f64::INFINITY))
             .await
             .unwrap_err(),
@@ -503,7 +508,7 @@ async fn what_nobody_could_read_is_not_written() {
         with_timeout(config.fetch_latest()).await.unwrap().colour,
         "blue"
     );
-    is_refused(
+    assert_rejected(
         with_timeout(config.update(|now| now.colour = "green".into()))
             .await
             .unwrap_err(),

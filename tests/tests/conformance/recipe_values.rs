@@ -20,14 +20,14 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("values-{test}")).await
 }
 
-fn long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLong {
+fn atomic_long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLong {
     DistributedAtomicLong::new(client, &fixture.path).unwrap()
 }
 
 /// The number with everything that was done before, also by clients of other members of an ensemble.
-async fn now(fixture: &RecipeFixture, client: &Client) -> i64 {
+async fn synced_value(fixture: &RecipeFixture, client: &Client) -> i64 {
     client.sync(&fixture.path).await.unwrap();
-    long(fixture, client).get().await.unwrap()
+    atomic_long(fixture, client).get().await.unwrap()
 }
 
 /// A node, and what is below it.
@@ -44,7 +44,7 @@ fn outcome(error: &Error) -> Option<Outcome> {
 
 /// CURATOR-329: the second one has another value to begin with, and sees what is stored.
 #[tokio::test]
-async fn curator_329_a_value_is_what_is_stored() {
+async fn curator_329_stored_value_takes_precedence_over_seed() {
     let fixture = fixture("stored").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let first = SharedValue::new(&client, &fixture.path, "first").unwrap();
@@ -74,10 +74,10 @@ async fn curator_329_a_value_is_what_is_stored() {
 /// Curator's own examples: 5 is `0000000000000005`, and as an integer -5 is `fffffffb`. A missing or an empty node is zero, and more bytes than a
 /// number has are ignored.
 #[tokio::test]
-async fn numbers_have_curators_bytes() {
+async fn atomic_number_encoding_matches_curator() {
     let fixture = fixture("bytes").await;
     let client = fixture.client().await;
-    let long = long(&fixture, &client);
+    let long = atomic_long(&fixture, &client);
     assert_eq!(long.get().await.unwrap(), 0);
     assert_eq!(long.add(5).await.unwrap(), 5);
     let bytes = async || client.get_data(&fixture.path).await.unwrap().data;
@@ -113,7 +113,7 @@ async fn numbers_have_curators_bytes() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_missing_is_made_and_may_be_deleted() {
+async fn atomic_value_creates_missing_or_deleted_node() {
     let fixture = fixture("missing").await;
     let client = fixture.client().await;
     let path = format!("{}/a/b", fixture.path);
@@ -128,7 +128,7 @@ async fn a_node_that_is_missing_is_made_and_may_be_deleted() {
         delete_all(&client, &fixture.path).await;
         value.set("set").await.unwrap();
         delete_all(&client, &fixture.path).await;
-        let updated = value.try_update(|now| now.is_none().then_some("made"));
+        let updated = value.try_update(|current| current.is_none().then_some("made"));
         assert_eq!(updated.await.unwrap().as_deref(), Some(&b"made"[..]));
     }
     let error = value.set(vec![0; 1 << 20]).await.unwrap_err();
@@ -141,40 +141,40 @@ async fn a_node_that_is_missing_is_made_and_may_be_deleted() {
 
 /// R18: whether the request or its answer is lost, it is added once, and the sum is that of this very add.
 #[tokio::test]
-async fn fs_r18_no_lost_reply_adds_twice() {
+async fn fs_r18_increment_applies_once_despite_connection_loss() {
     let fixture = fixture("lost-reply").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let number = long(&fixture, &client);
+    let counter = atomic_long(&fixture, &client);
     for sum in 1..=12 {
-        let reach = [RequestFate::Delivered, RequestFate::Withheld][sum % 2];
-        proxy.disconnect_at_request(OpCode::MULTI, 1, reach);
+        let fate = [RequestFate::Delivered, RequestFate::Withheld][sum % 2];
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         let sum = i64::try_from(sum).unwrap();
         assert_eq!(
-            with_timeout(number.increment()).await.unwrap(),
+            with_timeout(counter.increment()).await.unwrap(),
             sum,
-            "{reach:?}"
+            "{fate:?}"
         );
     }
-    assert_eq!(now(&fixture, &client).await, 12);
+    assert_eq!(synced_value(&fixture, &client).await, 12);
 }
 
 /// Several clients, whose replies get lost now and then: each sum is returned once, so nothing is added twice and nothing is lost.
 #[tokio::test]
-async fn fs_r18_clients_that_lose_replies_add_together() {
+async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     const CLIENTS: i64 = 3;
     const ADDS: i64 = 40;
     let fixture = fixture("together").await;
     let mut adding = Vec::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-        let number = long(&fixture, &client);
+        let counter = atomic_long(&fixture, &client);
         adding.push(tokio::spawn(async move {
             let mut sums = Vec::new();
             for round in 0..ADDS {
                 if round % 5 == 0 {
                     proxy.drop_next_reply(OpCode::MULTI, true);
                 }
-                sums.push(with_timeout(number.increment()).await.unwrap());
+                sums.push(with_timeout(counter.increment()).await.unwrap());
             }
             sums
         }));
@@ -189,30 +189,30 @@ async fn fs_r18_clients_that_lose_replies_add_together() {
 
 /// The session ends before the answer could be looked up. What was not done is done then, and what may have been done is an error that says so.
 #[tokio::test]
-async fn fs_r18_an_add_whose_session_ends_is_in_doubt_or_done() {
+async fn fs_r18_increment_succeeds_or_reports_unknown_after_expiry() {
     let fixture = fixture("session-ends").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let number = long(&fixture, &client);
-    number.set(0).await.unwrap();
-    for reach in [RequestFate::Withheld, RequestFate::Delivered] {
-        let before = now(&fixture, &other).await;
+    let counter = atomic_long(&fixture, &client);
+    counter.set(0).await.unwrap();
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        let before = synced_value(&fixture, &other).await;
         proxy.refuse(true);
-        proxy.disconnect_at_request(OpCode::MULTI, 1, reach);
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         let adding = tokio::spawn({
-            let number = number.clone();
-            async move { number.increment().await }
+            let counter = counter.clone();
+            async move { counter.increment().await }
         });
-        let arrived = before + i64::from(reach == RequestFate::Delivered);
+        let expected = before + i64::from(fate == RequestFate::Delivered);
         eventually("the connection is cut", WAIT_TIMEOUT, async || {
-            (proxy.open() == 0 && now(&fixture, &other).await == arrived).then_some(())
+            (proxy.open() == 0 && synced_value(&fixture, &other).await == expected).then_some(())
         })
         .await;
         fixture.kill_session(&client).await;
         proxy.refuse(false);
         let added = with_timeout(adding).await.unwrap();
-        assert_eq!(now(&fixture, &other).await, before + 1);
-        match reach {
+        assert_eq!(synced_value(&fixture, &other).await, before + 1);
+        match fate {
             RequestFate::Withheld => assert_eq!(added.unwrap(), before + 1),
             RequestFate::Delivered => {
                 let error = added.unwrap_err();
@@ -224,20 +224,23 @@ async fn fs_r18_an_add_whose_session_ends_is_in_doubt_or_done() {
 
 /// An add that is dropped is done or not, holds nobody up, and leaves nothing.
 #[tokio::test]
-async fn an_add_that_is_dropped_anywhere_adds_at_most_once() {
+async fn cancelled_increment_applies_at_most_once() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     let mut before = 0;
-    for way in drop_points(12) {
-        let number = long(&fixture, &client);
-        let added = with_timeout(drop_at(number.increment(), way)).await;
+    for drop_point in drop_points(12) {
+        let counter = atomic_long(&fixture, &client);
+        let added = with_timeout(drop_at(counter.increment(), drop_point)).await;
         // On the same connection, behind what was sent.
-        let after = with_timeout(number.increment()).await.unwrap() - 1;
+        let after = with_timeout(counter.increment()).await.unwrap() - 1;
         let possible = match added {
             Some(sum) => sum.unwrap()..=before + 1,
             None => before..=before + 1,
         };
-        assert!(possible.contains(&after), "{way:?}: {before}, then {after}");
+        assert!(
+            possible.contains(&after),
+            "{drop_point:?}: {before}, then {after}"
+        );
         before = after + 1;
     }
     fixture.wait_clean(&client).await;
@@ -245,33 +248,33 @@ async fn an_add_that_is_dropped_anywhere_adds_at_most_once() {
 
 /// Somebody else is faster for three times. Then the lock is taken, and let go when the number is written.
 #[tokio::test]
-async fn whoever_is_too_slow_takes_the_lock() {
+async fn contended_update_is_promoted_to_lock() {
     let fixture = fixture("promoted").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let lock = InterProcessMutex::new(&client, format!("{}-lock", fixture.path)).unwrap();
-    let number = long(&fixture, &client).promote_to(&lock);
-    assert_eq!(number.increment().await.unwrap(), 1);
-    let watched = InterProcessMutex::new(&other, lock.path()).unwrap();
+    let counter = atomic_long(&fixture, &client).promote_to(&lock);
+    assert_eq!(counter.increment().await.unwrap(), 1);
+    let other_lock = InterProcessMutex::new(&other, lock.path()).unwrap();
     let writes = || {
         let requests = proxy.requests().into_iter();
         requests.filter(|op| *op == OpCode::MULTI).count()
     };
     let mut seen = writes();
     proxy.stall_at_request(&[OpCode::MULTI]);
-    let adding = tokio::spawn(async move { number.increment().await });
-    for faster in 0..4 {
+    let adding = tokio::spawn(async move { counter.increment().await });
+    for attempt in 0..4 {
         eventually("a write that is on its way", WAIT_TIMEOUT, async || {
             (writes() > seen).then_some(())
         })
         .await;
         seen = writes();
         // The server of the other client may be behind.
-        other.sync(watched.path()).await.unwrap();
-        let holds = watched.participants().await.unwrap().len();
-        assert_eq!(holds, usize::from(faster == 3), "{faster}");
-        if faster < 3 {
-            long(&fixture, &other).add(10).await.unwrap();
+        other.sync(other_lock.path()).await.unwrap();
+        let contenders = other_lock.participants().await.unwrap().len();
+        assert_eq!(contenders, usize::from(attempt == 3), "{attempt}");
+        if attempt < 3 {
+            atomic_long(&fixture, &other).add(10).await.unwrap();
             proxy.stall_at_request(&[OpCode::MULTI]);
         } else {
             proxy.stall_at_request(&[]);
@@ -280,7 +283,7 @@ async fn whoever_is_too_slow_takes_the_lock() {
     }
     assert_eq!(with_timeout(adding).await.unwrap().unwrap(), 32);
     eventually("the lock is free", WAIT_TIMEOUT, async || {
-        watched
+        other_lock
             .participants()
             .await
             .unwrap()
@@ -292,29 +295,29 @@ async fn whoever_is_too_slow_takes_the_lock() {
 
 /// CURATOR-688: after 2^31 writes the version is negative, and after 2^32 it is one that servers take for any. Nobody's write is undone then.
 #[tokio::test]
-async fn curator_688_a_value_outlives_its_version() {
+async fn curator_688_updates_stay_safe_across_version_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
     let start = move || Target::start_in(Kind::from_env(), Options::default(), &directory);
     let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
-    let (aged, last) = ("/aged", "/last");
+    let (at_max, at_minus_one) = ("/aged", "/last");
     let client = connect(server.addr(), LONG_SESSION).await;
-    for path in [aged, last] {
+    for path in [at_max, at_minus_one] {
         client.create(path, [0; 4]).await.unwrap();
     }
     drop(client);
     let directory = scratch.path().to_owned();
     let server = tokio::task::spawn_blocking(move || {
         server.kill().unwrap();
-        set_version(&directory, aged, &[0, 0, 0, 7], i32::MAX).unwrap();
-        set_version(&directory, last, &[0, 0, 0, 7], -1).unwrap();
+        set_version(&directory, at_max, &[0, 0, 0, 7], i32::MAX).unwrap();
+        set_version(&directory, at_minus_one, &[0, 0, 0, 7], -1).unwrap();
         server.restart().unwrap();
         server
     });
     let server = server.await.unwrap();
 
     let client = connect(server.addr(), LONG_SESSION).await;
-    let count = SharedCount::new(&client, aged, 0).unwrap();
+    let count = SharedCount::new(&client, at_max, 0).unwrap();
     let mut changes = count.changes();
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 7);
     let before = count.get().await.unwrap();
@@ -322,44 +325,41 @@ async fn curator_688_a_value_outlives_its_version() {
     assert_eq!((before.version, after.version), (i32::MAX, i32::MIN));
     assert!(after.zxid > before.zxid);
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 8);
-    let number = DistributedAtomicInteger::new(&client, aged).unwrap();
-    assert_eq!(number.increment().await.unwrap(), 9);
+    let counter = DistributedAtomicInteger::new(&client, at_max).unwrap();
+    assert_eq!(counter.increment().await.unwrap(), 9);
 
-    let count = SharedCount::new(&client, last, 0).unwrap();
-    let number = DistributedAtomicInteger::new(&client, last).unwrap();
+    let count = SharedCount::new(&client, at_minus_one, 0).unwrap();
+    let counter = DistributedAtomicInteger::new(&client, at_minus_one).unwrap();
     let seen = count.get().await.unwrap();
-    for refused in [
+    for error in [
         count.try_set(seen, 8).await.unwrap_err(),
-        number.increment().await.unwrap_err(),
+        counter.increment().await.unwrap_err(),
     ] {
-        assert!(
-            matches!(refused.kind(), ErrorKind::VersionWrapped),
-            "{refused}"
-        );
+        assert!(matches!(error.kind(), ErrorKind::VersionWrapped), "{error}");
     }
-    number.set(8).await.unwrap();
-    assert_eq!(number.increment().await.unwrap(), 9);
+    counter.set(8).await.unwrap();
+    assert_eq!(counter.increment().await.unwrap(), 9);
 }
 
 /// Whoever asks gets a number of its own, and a block costs one change.
 #[tokio::test]
-async fn numbers_of_a_block_are_given_out_once() {
+async fn cached_atomics_hand_out_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
     let fixture = fixture("blocks").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let number = long(&fixture, &client);
+    let counter = atomic_long(&fixture, &client);
     let (one, other) = (
-        CachedAtomicLong::new(&number, BLOCK),
-        CachedAtomicLong::new(&number, BLOCK),
+        CachedAtomicLong::new(&counter, BLOCK),
+        CachedAtomicLong::new(&counter, BLOCK),
     );
-    let mut asking = Vec::new();
-    for asked in 0..100 {
-        let numbers = if asked % 2 == 0 { &one } else { &other }.clone();
-        asking.push(tokio::spawn(async move { numbers.next().await.unwrap() }));
+    let mut tasks = Vec::new();
+    for index in 0..100 {
+        let cached = if index % 2 == 0 { &one } else { &other }.clone();
+        tasks.push(tokio::spawn(async move { cached.next().await.unwrap() }));
     }
     let mut numbers = Vec::new();
-    for asked in asking {
-        numbers.push(with_timeout(asked).await.unwrap());
+    for task in tasks {
+        numbers.push(with_timeout(task).await.unwrap());
     }
     numbers.sort_unstable();
     assert_eq!(numbers, (1..=100).collect::<Vec<_>>());
@@ -369,16 +369,16 @@ async fn numbers_of_a_block_are_given_out_once() {
 
 /// The last numbers that there are come from a block that fits; then there are no more, and none is given out again.
 #[tokio::test]
-async fn a_block_that_does_not_fit_is_refused() {
+async fn cached_atomic_fails_when_next_block_would_overflow() {
     const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();
     let fixture = fixture("last-blocks").await;
     let client = fixture.client().await;
-    let number = DistributedAtomicInteger::new(&client, &fixture.path).unwrap();
-    number.set(i32::MAX - 3).await.unwrap();
-    let numbers = CachedAtomicInteger::new(&number, BLOCK);
+    let counter = DistributedAtomicInteger::new(&client, &fixture.path).unwrap();
+    counter.set(i32::MAX - 3).await.unwrap();
+    let cached = CachedAtomicInteger::new(&counter, BLOCK);
     for last in (0..3).rev() {
-        assert_eq!(numbers.next().await.unwrap(), i32::MAX - last);
+        assert_eq!(cached.next().await.unwrap(), i32::MAX - last);
     }
-    let refused = numbers.next().await.unwrap_err();
-    assert!(matches!(refused.kind(), ErrorKind::OutOfRange), "{refused}");
+    let error = cached.next().await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::OutOfRange), "{error}");
 }

@@ -17,55 +17,55 @@ use zk_recipes::{CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
 
 use super::mutex_chaos::run_time;
 
-use super::mutex_chaos::{ms, weather};
+use super::mutex_chaos::{network_faults, random_millis};
 use testkit::seed;
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
 /// No step takes longer: all outages before it.
-const STEP: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
 
 /// What members of a cyclic barrier were told, by generation.
 #[derive(Debug, Default)]
-struct Log {
+struct Generations {
     /// The places whose members have begun to wait.
-    begun: BTreeMap<u64, BTreeSet<usize>>,
+    arrived: BTreeMap<u64, BTreeSet<usize>>,
     passed: BTreeSet<u64>,
     broken: BTreeSet<u64>,
     leaders: BTreeSet<u64>,
 }
 
 /// Takes part until the hour is over. An error that is no answer of the barrier ends the test.
-async fn take_part(
+async fn run_member(
     barrier: CyclicBarrier,
-    log: Arc<Mutex<Log>>,
-    mut random: fastrand::Rng,
+    generations: Arc<Mutex<Generations>>,
+    mut rng: fastrand::Rng,
     seed: u64,
 ) {
     let started = Instant::now();
     while started.elapsed() < run_time() {
-        let Some(mut member) = drop_after(barrier.join(), random.usize(1..40)).await else {
+        let Some(mut member) = drop_after(barrier.join(), rng.usize(1..40)).await else {
             continue;
         };
         let member = member.as_mut().unwrap();
-        while started.elapsed() < run_time() && random.u8(..20) > 0 {
-            tokio::time::sleep(ms(&mut random, 3_000)).await;
+        while started.elapsed() < run_time() && rng.u8(..20) > 0 {
+            tokio::time::sleep(random_millis(&mut rng, 3_000)).await;
             let generation = member.generation();
-            let begun = |log: &mut Log| {
-                let places = log.begun.entry(generation).or_default();
-                places.insert(member.index());
+            let record_arrival = |generations: &mut Generations| {
+                let indices = generations.arrived.entry(generation).or_default();
+                indices.insert(member.index());
             };
-            begun(&mut log.lock().unwrap());
-            let passed = match random.u8(..4) {
-                0 => member.wait_timeout(ms(&mut random, 5_000)).await,
+            record_arrival(&mut generations.lock().unwrap());
+            let result = match rng.u8(..4) {
+                0 => member.wait_timeout(random_millis(&mut rng, 5_000)).await,
                 1 => {
-                    let polls = random.usize(1..12);
+                    let polls = rng.usize(1..12);
                     drop_after(member.wait(), polls).await.transpose()
                 }
                 _ => {
                     // The others may have ended their hour.
-                    let waited = tokio::time::timeout(STEP, member.wait()).await;
+                    let waited = tokio::time::timeout(STEP_TIMEOUT, member.wait()).await;
                     assert!(
                         waited.is_ok() || started.elapsed() > run_time(),
                         "it hangs; seed {seed}"
@@ -73,19 +73,23 @@ async fn take_part(
                     waited.ok().transpose()
                 }
             };
-            let mut log = log.lock().unwrap();
-            match passed {
+            let mut generations = generations.lock().unwrap();
+            match result {
                 Ok(None) => {}
-                Ok(Some(passed)) => {
-                    assert_eq!(passed.generation, generation, "seed {seed}");
-                    let all = log.begun[&generation].len() == MEMBERS as usize;
-                    assert!(all, "{generation} is early; seed {seed}");
-                    let first = !passed.is_leader || log.leaders.insert(generation);
-                    assert!(first, "{generation} has two leaders; seed {seed}");
-                    log.passed.insert(generation);
+                Ok(Some(passage)) => {
+                    assert_eq!(passage.generation, generation, "seed {seed}");
+                    let all_arrived = generations.arrived[&generation].len() == MEMBERS as usize;
+                    assert!(all_arrived, "{generation} is early; seed {seed}");
+                    let leader_is_unique =
+                        !passage.is_leader || generations.leaders.insert(generation);
+                    assert!(
+                        leader_is_unique,
+                        "{generation} has two leaders; seed {seed}"
+                    );
+                    generations.passed.insert(generation);
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::BarrierBroken { .. }) => {
-                    log.broken.insert(generation);
+                    generations.broken.insert(generation);
                 }
                 Err(error) => {
                     assert!(error.is_lost(), "{error}; seed {seed}");
@@ -96,57 +100,64 @@ async fn take_part(
     }
 }
 
-async fn an_hour_of_generations(break_on_loss: bool) {
+async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
     let seed = seed();
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let log = Arc::new(Mutex::new(Log::default()));
-    let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
+    let generations = Arc::new(Mutex::new(Generations::default()));
+    let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
     // One of them is a spare.
-    for number in 0..=u64::from(MEMBERS) {
-        let wire = server.proxy();
-        wire.latency(Duration::from_millis(1));
-        let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
+    for index in 0..=u64::from(MEMBERS) {
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
-        let random = |salt| fastrand::Rng::with_seed(seed ^ (number << 8) ^ salt);
+        let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
         let mut barrier = CyclicBarrier::builder(&client, PATH, MEMBERS);
         if break_on_loss {
             barrier = barrier.break_on_loss();
         }
         let barrier = barrier.build().unwrap();
-        members.spawn(take_part(barrier, Arc::clone(&log), random(2), seed));
-        weathers.push((wire.clone(), tokio::spawn(weather(wire, random(1)))));
+        members.spawn(run_member(barrier, Arc::clone(&generations), rng(2), seed));
+        fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
     }
     // Whoever is alone at the end joins, or waits, in vain.
-    let ended = tokio::time::timeout(run_time() + 2 * STEP, async {
-        while let Some(done) = members.join_next().await {
-            done.unwrap();
+    let join_all = tokio::time::timeout(run_time() + 2 * STEP_TIMEOUT, async {
+        while let Some(result) = members.join_next().await {
+            result.unwrap();
         }
     });
-    ended
+    join_all
         .await
         .unwrap_or_else(|_| panic!("a member hangs; seed {seed}"));
-    for (wire, weather) in weathers {
-        weather.abort();
-        wire.heal();
-        wire.disconnect_all();
+    for (proxy, fault_task) in fault_tasks {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
     }
-    let log = std::mem::take(&mut *log.lock().unwrap());
-    println!("{} passed, {} broken", log.passed.len(), log.broken.len());
-    assert!(
-        log.passed.len() > scaled(5, 50),
-        "{}; seed {seed}",
-        log.passed.len()
+    let generations = std::mem::take(&mut *generations.lock().unwrap());
+    println!(
+        "{} passed, {} broken",
+        generations.passed.len(),
+        generations.broken.len()
     );
-    assert!(log.passed.is_disjoint(&log.broken), "seed {seed}");
-    assert_eq!(log.broken.is_empty(), !break_on_loss, "seed {seed}");
-    until_empty(&server, &format!("{PATH}/members"), &[]).await;
+    assert!(
+        generations.passed.len() > scaled(5, 50),
+        "{}; seed {seed}",
+        generations.passed.len()
+    );
+    assert!(
+        generations.passed.is_disjoint(&generations.broken),
+        "seed {seed}"
+    );
+    assert_eq!(generations.broken.is_empty(), !break_on_loss, "seed {seed}");
+    wait_until_empty(&server, &format!("{PATH}/members"), &[]).await;
 }
 
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
-async fn until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
-    let watcher: Client = server.proxy().client(TIMEOUT).await;
-    eventually("nothing is left", STEP, async || {
-        let names = match watcher.get_children(path).await {
+async fn wait_until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
+    let client: Client = server.proxy().client(TIMEOUT).await;
+    eventually("nothing is left", STEP_TIMEOUT, async || {
+        let names = match client.get_children(path).await {
             Ok(children) => children.names,
             Err(error) if error.is_no_node() => Vec::new(),
             Err(error) => panic!("{error}"),
@@ -158,79 +169,92 @@ async fn until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_generations_with_replacements() {
-    an_hour_of_generations(false).await;
+async fn cyclic_barrier_replaces_lost_members_under_chaos() {
+    run_cyclic_barrier_chaos(false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_generations_that_break() {
-    an_hour_of_generations(true).await;
+async fn cyclic_barrier_breaks_on_loss_under_chaos() {
+    run_cyclic_barrier_chaos(true).await;
 }
 
 /// Members enter and leave a double barrier as soon as they can, and now and then give up. Nobody is held up.
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_entering_and_leaving() {
+async fn double_barrier_makes_progress_under_chaos() {
     let seed = seed();
     let server = SimulatedServer::start(Duration::from_millis(100));
     let entered = Arc::new(Mutex::new(0));
-    let (mut weathers, mut members) = (Vec::new(), JoinSet::new());
-    for number in 0..=u64::from(MEMBERS) {
-        let wire = server.proxy();
-        wire.latency(Duration::from_millis(1));
-        let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
+    let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
+    for index in 0..=u64::from(MEMBERS) {
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
-        let mut random = fastrand::Rng::with_seed(seed ^ (number << 8));
+        let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
         let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
         let entered = Arc::clone(&entered);
-        weathers.push((wire.clone(), tokio::spawn(weather(wire, random.fork()))));
+        fault_tasks.push((
+            proxy.clone(),
+            tokio::spawn(network_faults(proxy, rng.fork())),
+        ));
         members.spawn(async move {
             let started = Instant::now();
             while started.elapsed() < run_time() {
                 let step = async {
-                    let inside = match random.u8(..4) {
-                        0 => barrier.enter_timeout(ms(&mut random, 5_000)).await?,
+                    let guard = match rng.u8(..4) {
+                        0 => {
+                            barrier
+                                .enter_timeout(random_millis(&mut rng, 5_000))
+                                .await?
+                        }
                         1 => {
-                            let polls = random.usize(1..12);
+                            let polls = rng.usize(1..12);
                             drop_after(barrier.enter(), polls).await.transpose()?
                         }
                         _ => Some(barrier.enter().await?),
                     };
-                    let Some(inside) = inside else {
+                    let Some(guard) = guard else {
                         return Ok(());
                     };
                     *entered.lock().unwrap() += 1;
-                    tokio::time::sleep(ms(&mut random, 3_000)).await;
-                    match random.u8(..3) {
-                        0 => inside.leave_timeout(ms(&mut random, 5_000)).await.map(drop),
-                        _ => inside.leave().await,
+                    tokio::time::sleep(random_millis(&mut rng, 3_000)).await;
+                    match rng.u8(..3) {
+                        0 => guard
+                            .leave_timeout(random_millis(&mut rng, 5_000))
+                            .await
+                            .map(drop),
+                        _ => guard.leave().await,
                     }
                 };
-                let done: Result<Result<(), Error>, _> = tokio::time::timeout(STEP, step).await;
-                match done {
-                    Ok(done) => done.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}")),
+                let result: Result<Result<(), Error>, _> =
+                    tokio::time::timeout(STEP_TIMEOUT, step).await;
+                match result {
+                    Ok(result) => {
+                        result.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}"))
+                    }
                     // The others may have ended their hour.
                     Err(_) => assert!(started.elapsed() > run_time(), "a step hangs; seed {seed}"),
                 }
             }
         });
     }
-    while let Some(done) = members.join_next().await {
-        done.unwrap();
+    while let Some(result) = members.join_next().await {
+        result.unwrap();
     }
-    for (wire, weather) in weathers {
-        weather.abort();
-        wire.heal();
-        wire.disconnect_all();
+    for (proxy, fault_task) in fault_tasks {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
     }
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
     // As in Curator, `ready` remains if the last member inside lost its session or was cancelled.
     // The next member must not be admitted by it, and must delete it.
-    until_empty(&server, PATH, &["ready"]).await;
+    wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
     let alone = barrier.enter_timeout(TIMEOUT).await.unwrap();
     assert!(alone.is_none(), "a single member entered; seed {seed}");
-    until_empty(&server, PATH, &[]).await;
+    wait_until_empty(&server, PATH, &[]).await;
 }

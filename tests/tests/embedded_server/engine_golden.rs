@@ -10,7 +10,7 @@
 //! * the order of children, ephemerals and identities ([`ANY_ORDER`]): Java's is that of a hash table;
 //! * the zxid of 3.8.0's events, which is always -1: 3.9 and ours tell the transaction's;
 //! * whether an event stands before or after the reply of its request: the capture lists replies first, whatever came first;
-//! * the frames of [`DIFFERENT`] and [`LEFT_OUT`], by name and with the reason.
+//! * the frames of [`KNOWN_DIFFERENCES`] and [`SKIPPED`], by name and with the reason.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -41,7 +41,7 @@ const ANY_ORDER: &[&str] = &[
 ];
 
 /// Frames that ours answers otherwise, on purpose: `(version and name, why)`. That it does answer otherwise is checked.
-const DIFFERENT: &[(&str, &str)] = &[
+const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     (
         "3.8.0/multi/all-ops-ok/response",
         "3.8 answers create2 inside a multi as if it were create; 3.9 and ours give the Stat",
@@ -53,7 +53,7 @@ const DIFFERENT: &[(&str, &str)] = &[
 ];
 
 /// Frames that are not played.
-const LEFT_OUT: &[(&str, &str)] = &[
+const SKIPPED: &[(&str, &str)] = &[
     (
         "3.9.3/reconfig/ok",
         "an ensemble's: this server has no ensemble to reconfigure",
@@ -64,7 +64,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ),
 ];
 
-struct Row {
+struct CapturedFrame {
     version: &'static str,
     /// Without the version.
     name: &'static str,
@@ -76,16 +76,16 @@ struct Row {
 }
 
 struct Capture {
-    rows: Vec<Row>,
+    rows: Vec<CapturedFrame>,
     /// When each transaction was, as far as a Stat shows it.
-    times: BTreeMap<(&'static str, i64), i64>,
+    timestamps: BTreeMap<(&'static str, i64), i64>,
 }
 
 impl Capture {
-    fn read() -> Self {
+    fn load() -> Self {
         let mut capture = Self {
             rows: Vec::new(),
-            times: BTreeMap::new(),
+            timestamps: BTreeMap::new(),
         };
         for line in FRAMES.lines() {
             let line: Value = serde_json::from_str(line).unwrap();
@@ -94,10 +94,10 @@ impl Capture {
             let hex = line["hex"].as_str().unwrap();
             let bytes: Bytes = (8..hex.len())
                 .step_by(2)
-                .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+                .map(|offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap())
                 .collect();
-            capture.note_times(version, &line["meaning"]);
-            capture.rows.push(Row {
+            capture.collect_timestamps(version, &line["meaning"]);
+            capture.rows.push(CapturedFrame {
                 version,
                 name,
                 case: name.rsplit_once('/').unwrap().0,
@@ -108,23 +108,23 @@ impl Capture {
         capture
     }
 
-    fn note_times(&mut self, version: &'static str, meaning: &Value) {
-        match meaning {
+    fn collect_timestamps(&mut self, version: &'static str, decoded: &Value) {
+        match decoded {
             Value::Object(fields) => {
                 for (zxid, time) in [("czxid", "ctime"), ("mzxid", "mtime")] {
                     if let (Some(zxid), Some(time)) = (fields.get(zxid), fields.get(time)) {
                         let key = (version, zxid.as_i64().unwrap());
-                        self.times.insert(key, time.as_i64().unwrap());
+                        self.timestamps.insert(key, time.as_i64().unwrap());
                     }
                 }
                 fields
                     .values()
-                    .for_each(|value| self.note_times(version, value));
+                    .for_each(|value| self.collect_timestamps(version, value));
             }
             Value::Array(values) => {
                 values
                     .iter()
-                    .for_each(|value| self.note_times(version, value));
+                    .for_each(|value| self.collect_timestamps(version, value));
             }
             _ => {}
         }
@@ -144,7 +144,7 @@ struct Client {
 /// An engine, and who talks to it.
 struct Replay<'a> {
     version: &'static str,
-    times: &'a BTreeMap<(&'static str, i64), i64>,
+    timestamps: &'a BTreeMap<(&'static str, i64), i64>,
     engine: Engine,
     clients: BTreeMap<&'static str, Client>,
     next_conn: u64,
@@ -172,7 +172,7 @@ impl<'a> Replay<'a> {
         };
         Self {
             version,
-            times: &capture.times,
+            timestamps: &capture.timestamps,
             engine: Engine::new(config, Database::empty(extended_types), Time::default()),
             clients: BTreeMap::new(),
             next_conn: 0,
@@ -185,17 +185,19 @@ impl<'a> Replay<'a> {
     }
 
     /// The wall clock of the next transaction; the one before it where no Stat tells.
-    fn wall(&self) -> i64 {
+    fn wall_clock(&self) -> i64 {
         let next = self.zxid() + 1;
-        let known = self.times.range((self.version, 0)..=(self.version, next));
+        let known = self
+            .timestamps
+            .range((self.version, 0)..=(self.version, next));
         known.last().map_or(0, |(_, time)| *time)
     }
 
-    fn frame(&mut self, who: &'static str, frame: &Bytes) {
-        let conn = self.clients[who].conn;
-        let wall = self.wall();
-        let taken = self.engine.handle_frame(conn, frame, Time::default(), wall);
-        assert!(taken, "nothing is in process");
+    fn send_frame(&mut self, client_name: &'static str, frame: &Bytes) {
+        let conn = self.clients[client_name].conn;
+        let wall = self.wall_clock();
+        let accepted = self.engine.handle_frame(conn, frame, Time::default(), wall);
+        assert!(accepted, "nothing is in process");
         self.commit();
     }
 
@@ -205,14 +207,14 @@ impl<'a> Replay<'a> {
         if let Some(last) = appends.last() {
             self.engine.on_persisted(last.zxid, Time::default());
         }
-        let conns: Vec<_> = self.clients.keys().copied().collect();
-        for who in conns {
-            self.collect(who);
+        let names: Vec<_> = self.clients.keys().copied().collect();
+        for client_name in names {
+            self.collect_output(client_name);
         }
     }
 
-    fn collect(&mut self, who: &'static str) {
-        let client = self.clients.get_mut(who).unwrap();
+    fn collect_output(&mut self, client_name: &'static str) {
+        let client = self.clients.get_mut(client_name).unwrap();
         let Some(out) = self.engine.output(client.conn) else {
             return;
         };
@@ -230,7 +232,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn attach(&mut self, who: &'static str) {
+    fn attach(&mut self, client_name: &'static str) {
         self.next_conn += 1;
         let conn = ConnId(self.next_conn);
         self.engine
@@ -243,55 +245,65 @@ impl<'a> Replay<'a> {
             events: VecDeque::new(),
             handshaken: false,
         };
-        self.clients.insert(who, client);
+        self.clients.insert(client_name, client);
     }
 
     /// A new session that the capture does not show.
-    fn connect(&mut self, who: &'static str) {
-        self.attach(who);
+    fn connect(&mut self, client_name: &'static str) {
+        self.attach(client_name);
         let request = ConnectRequest {
             timeout: 10_000,
             passwd: Bytes::from_static(&[0; 16]).into(),
             read_only: Some(false),
             ..ConnectRequest::default()
         };
-        self.frame(who, &encoded(&request));
-        let frame = self.clients.get_mut(who).unwrap().replies.pop_front();
-        self.welcome(who, &frame.unwrap());
+        self.send_frame(client_name, &encoded(&request));
+        let frame = self
+            .clients
+            .get_mut(client_name)
+            .unwrap()
+            .replies
+            .pop_front();
+        self.on_connect_response(client_name, &frame.unwrap());
     }
 
-    fn welcome(&mut self, who: &'static str, frame: &Bytes) {
+    fn on_connect_response(&mut self, client_name: &'static str, frame: &Bytes) {
         let response = ConnectResponse::decode(&mut Reader::new(frame, "welcome")).unwrap();
-        let client = self.clients.get_mut(who).unwrap();
+        let client = self.clients.get_mut(client_name).unwrap();
         client.session = response.session_id;
         client.passwd = response.passwd.0.unwrap_or_default();
     }
 
     /// A request that the capture does not show.
-    fn ask(&mut self, who: &'static str, op: OpCode, body: &impl Encode) {
+    fn send_request(&mut self, client_name: &'static str, op: OpCode, body: &impl Encode) {
         let mut out = BytesMut::new();
         let xid = Xid(0x0ead);
         RequestHeader { xid, op }.encode(&mut out);
         body.encode(&mut out);
-        self.frame(who, &out.freeze());
-        let reply = self.clients.get_mut(who).unwrap().replies.pop_front();
+        self.send_frame(client_name, &out.freeze());
+        let reply = self
+            .clients
+            .get_mut(client_name)
+            .unwrap()
+            .replies
+            .pop_front();
         let reply = reply.unwrap();
         let header = ReplyHeader::decode(&mut Reader::new(&reply, "reply")).unwrap();
         assert_eq!((header.xid, header.err.0), (xid, 0), "{op:?}");
     }
 
-    fn create(&mut self, who: &'static str, path: &str, data: &str) {
-        self.create_for(who, path, data, Acl::open_unsafe());
+    fn create(&mut self, client_name: &'static str, path: &str, data: &str) {
+        self.create_with_acl(client_name, path, data, Acl::open_unsafe());
     }
 
-    fn create_for(&mut self, who: &'static str, path: &str, data: &str, acl: Acl) {
+    fn create_with_acl(&mut self, client_name: &'static str, path: &str, data: &str, acl: Acl) {
         let request = CreateRequest {
             path: path.into(),
             data: Some(Bytes::copy_from_slice(data.as_bytes())),
             acl: Some(vec![acl]),
             flags: 0,
         };
-        self.ask(who, OpCode::CREATE, &request);
+        self.send_request(client_name, OpCode::CREATE, &request);
     }
 
     fn set(&mut self, path: &str, data: &'static str) {
@@ -300,7 +312,7 @@ impl<'a> Replay<'a> {
             data: Some(Bytes::from_static(data.as_bytes())),
             version: -1,
         };
-        self.ask("actor", OpCode::SET_DATA, &request);
+        self.send_request("actor", OpCode::SET_DATA, &request);
     }
 
     fn delete(&mut self, path: &str) {
@@ -308,11 +320,11 @@ impl<'a> Replay<'a> {
             path: path.into(),
             version: -1,
         };
-        self.ask("actor", OpCode::DELETE, &request);
+        self.send_request("actor", OpCode::DELETE, &request);
     }
 
     /// Transactions of no consequence up to a zxid: what happened there left no trace.
-    fn pass_until(&mut self, zxid: i64) {
+    fn advance_to_zxid(&mut self, zxid: i64) {
         while self.zxid() < zxid {
             self.connect("nobody");
         }
@@ -320,18 +332,18 @@ impl<'a> Replay<'a> {
     }
 
     /// Does what had happened before a frame that the capture does not show.
-    fn before(&mut self, row: &Row) {
+    fn prepare(&mut self, row: &CapturedFrame) {
         let is_38 = row.version == "3.8.0";
-        let expire_the_short_one = |replay: &mut Self| {
+        let expire_short_session = |replay: &mut Self| {
             let session = replay.clients["connect/timeout-below-minimum"].session;
-            let wall = replay.wall();
+            let wall = replay.wall_clock();
             assert!(replay.engine.expire_session(session, wall, Time::default()));
             replay.commit();
         };
         match row.name {
             "connect/reattach/request" => self.connect("nobody"),
-            "setACL/NONODE/request" if is_38 => expire_the_short_one(self),
-            "addWatch/persistent-recursive/request" if !is_38 => expire_the_short_one(self),
+            "setACL/NONODE/request" if is_38 => expire_short_session(self),
+            "addWatch/persistent-recursive/request" if !is_38 => expire_short_session(self),
             "auth/digest-ok/request" => self.connect("bob"),
             "auth/AUTHFAILED/request" => self.connect("bogus"),
             "auth/super/request" => self.connect("super"),
@@ -348,7 +360,7 @@ impl<'a> Replay<'a> {
                     path: "/g/w/new".into(),
                     watch: true,
                 };
-                self.ask("watcher", OpCode::GET_DATA, &watch);
+                self.send_request("watcher", OpCode::GET_DATA, &watch);
                 self.delete("/g/w/new");
             }
             "watch/persistent/event0" => self.set("/g/w", "2"),
@@ -366,17 +378,17 @@ impl<'a> Replay<'a> {
             | "create/MARSHALLINGERROR-truncated-body/request" => self.connect(row.case),
             "sasl/server-without-sasl/request" => {
                 if is_38 {
-                    // The transaction it spent on the request before, see `DIFFERENT`.
-                    self.pass_until(80);
+                    // The transaction it spent on the request before, see `KNOWN_DIFFERENCES`.
+                    self.advance_to_zxid(80);
                 }
                 self.connect(row.case);
             }
             "reconfig/RECONFIGDISABLED/request" => {
                 // These connections are gone by now; their sessions are not.
-                let gone = |who: &&str| who.starts_with("setWatches");
-                let gone: Vec<_> = self.clients.keys().copied().filter(gone).collect();
-                for who in gone {
-                    let client = self.clients.remove(who).unwrap();
+                let is_closed = |client_name: &&str| client_name.starts_with("setWatches");
+                let closed: Vec<_> = self.clients.keys().copied().filter(is_closed).collect();
+                for client_name in closed {
+                    let client = self.clients.remove(client_name).unwrap();
                     self.engine.detach(client.conn);
                 }
             }
@@ -390,13 +402,13 @@ impl<'a> Replay<'a> {
                 self.create("main", node, "count=1,bytes=0");
             }
             "createTTL/UNIMPLEMENTED-extended-types-off/request" => {
-                self.pass_until(28);
+                self.advance_to_zxid(28);
                 self.connect("off");
             }
             "checkWatches/NOWATCHER-persistent/request" => {
                 self.connect("last");
                 self.create("last", "/dcg", "");
-                self.pass_until(50);
+                self.advance_to_zxid(50);
             }
             "checkWatches/ok-persistent/request"
             | "removeWatches/ok-persistent-recursive/request" => {
@@ -406,25 +418,25 @@ impl<'a> Replay<'a> {
                     AddWatchMode::PERSISTENT_RECURSIVE
                 };
                 let path = "/dcg".into();
-                self.ask("last", OpCode::ADD_WATCH, &AddWatchRequest { path, mode });
+                self.send_request("last", OpCode::ADD_WATCH, &AddWatchRequest { path, mode });
             }
             "exists/NOAUTH/request" => {
-                self.pass_until(51);
-                let nobody = Acl {
+                self.advance_to_zxid(51);
+                let acl = Acl {
                     perms: Perms::READ,
                     id: Id {
                         scheme: "digest".into(),
                         id: "nobody:x".into(),
                     },
                 };
-                self.create_for("last", "/dcg/sec", "", nobody);
+                self.create_with_acl("last", "/dcg/sec", "", acl);
             }
             _ => {}
         }
     }
 
     /// Whose connection a case belongs to.
-    fn speaker(case: &'static str) -> &'static str {
+    fn client_for(case: &'static str) -> &'static str {
         match case {
             "connect/new" => "main",
             "auth/digest-ok"
@@ -447,7 +459,7 @@ impl<'a> Replay<'a> {
             _ if case.starts_with("connect/") || case.starts_with("setWatches") => case,
             _ if ["watch/", "addWatch/", "checkWatches/", "removeWatches/"]
                 .iter()
-                .any(|start| case.starts_with(start)) =>
+                .any(|prefix| case.starts_with(prefix)) =>
             {
                 "watcher"
             }
@@ -455,42 +467,42 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn play_request(&mut self, row: &Row) {
-        let who = Self::speaker(row.case);
+    fn replay_request(&mut self, row: &CapturedFrame) {
+        let client_name = Self::client_for(row.case);
         let mut frame = row.frame.clone();
         if row.case.starts_with("connect/") {
-            self.attach(who);
+            self.attach(client_name);
             if row.case == "connect/reattach" {
                 // Java's password opens nothing here: ours of the same session.
-                let nobody = &self.clients["nobody"];
+                let owner = &self.clients["nobody"];
                 let mut bytes = BytesMut::from(&frame[..]);
-                assert_eq!(bytes[16..24], nobody.session.0.to_be_bytes());
-                bytes[28..44].copy_from_slice(&nobody.passwd);
+                assert_eq!(bytes[16..24], owner.session.0.to_be_bytes());
+                bytes[28..44].copy_from_slice(&owner.passwd);
                 frame = bytes.freeze();
             }
         }
-        self.frame(who, &frame);
+        self.send_frame(client_name, &frame);
     }
 
     /// What came where a captured frame did.
-    fn next_of(&mut self, row: &Row) -> Option<Bytes> {
-        let who = Self::speaker(row.case);
-        let client = self.clients.get_mut(who).unwrap();
+    fn next_frame(&mut self, row: &CapturedFrame) -> Option<Bytes> {
+        let client_name = Self::client_for(row.case);
+        let client = self.clients.get_mut(client_name).unwrap();
         if row.name.contains("/event") {
             return client.events.pop_front();
         }
         let frame = client.replies.pop_front()?;
         if row.case.starts_with("connect/") {
-            self.welcome(who, &frame);
+            self.on_connect_response(client_name, &frame);
         }
         Some(frame)
     }
 
     /// That nothing came which the capture does not have.
-    fn is_quiet(&self, before: &str) {
-        for (who, client) in &self.clients {
-            let left = (client.replies.len(), client.events.len());
-            assert_eq!(left, (0, 0), "{who} has more before {before}");
+    fn assert_drained(&self, before: &str) {
+        for (client_name, client) in &self.clients {
+            let pending = (client.replies.len(), client.events.len());
+            assert_eq!(pending, (0, 0), "{client_name} has more before {before}");
         }
     }
 }
@@ -502,7 +514,7 @@ fn encoded(record: &impl Encode) -> Bytes {
 }
 
 /// The frame without what is not compared.
-fn comparable(row: &Row, frame: &Bytes) -> Bytes {
+fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
     let mut bytes = BytesMut::from(&frame[..]);
     if row.case.starts_with("connect/") {
         bytes[20..36].fill(0);
@@ -542,86 +554,91 @@ fn comparable(row: &Row, frame: &Bytes) -> Bytes {
 
 /// What became of the server's frames of one capture.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Compared {
+struct Counts {
     equal: usize,
-    /// See [`DIFFERENT`].
+    /// See [`KNOWN_DIFFERENCES`].
     different: usize,
-    /// See [`LEFT_OUT`].
-    left_out: usize,
+    /// See [`SKIPPED`].
+    skipped: usize,
 }
 
 /// Plays one version's frames.
-fn play(version: &'static str) -> Compared {
-    let capture = Capture::read();
+fn replay_capture(version: &'static str) -> Counts {
+    let capture = Capture::load();
     // Most was captured from one server; some from others, with another setting or another history.
-    let mut worlds: BTreeMap<&str, Replay<'_>> = ["main", "off", "last"]
+    let mut replays: BTreeMap<&str, Replay<'_>> = ["main", "off", "last"]
         .into_iter()
-        .map(|place| (place, Replay::new(version, &capture, place != "off")))
+        .map(|server| (server, Replay::new(version, &capture, server != "off")))
         .collect();
-    let mut compared = Compared::default();
-    let mut wrong = Vec::new();
+    let mut counts = Counts::default();
+    let mut mismatches = Vec::new();
     for row in capture.rows.iter().filter(|row| row.version == version) {
-        let full = format!("{version}/{}", row.name);
-        if LEFT_OUT.iter().any(|(start, _)| full.starts_with(start)) {
-            compared.left_out += usize::from(!row.from_client);
+        let full_name = format!("{version}/{}", row.name);
+        if SKIPPED
+            .iter()
+            .any(|(prefix, _)| full_name.starts_with(prefix))
+        {
+            counts.skipped += usize::from(!row.from_client);
             continue;
         }
-        let who = Replay::speaker(row.case);
-        let place = if worlds.contains_key(who) {
-            who
+        let client_name = Replay::client_for(row.case);
+        let server = if replays.contains_key(client_name) {
+            client_name
         } else {
             "main"
         };
-        let replay = worlds.get_mut(place).unwrap();
+        let replay = replays.get_mut(server).unwrap();
         if row.from_client {
-            replay.is_quiet(&full);
+            replay.assert_drained(&full_name);
         }
-        replay.before(row);
+        replay.prepare(row);
         if row.from_client {
-            replay.play_request(row);
+            replay.replay_request(row);
             continue;
         }
-        let found = replay.next_of(row);
-        let shown = found.as_ref().map(|frame| comparable(row, frame));
-        let same = shown.as_ref() == Some(&comparable(row, &row.frame));
-        let meant = DIFFERENT.iter().any(|(name, _)| *name == full);
-        match (same, meant) {
-            (true, false) => compared.equal += 1,
-            (false, true) => compared.different += 1,
+        let actual = replay.next_frame(row);
+        let normalized = actual.as_ref().map(|frame| normalize(row, frame));
+        let same = normalized.as_ref() == Some(&normalize(row, &row.frame));
+        let is_known_difference = KNOWN_DIFFERENCES.iter().any(|(name, _)| *name == full_name);
+        match (same, is_known_difference) {
+            (true, false) => counts.equal += 1,
+            (false, true) => counts.different += 1,
             _ => {
-                let (java, ours) = (&row.frame[..], found.as_deref());
-                wrong.push(format!("{full}\n   java {java:02x?}\n   ours {ours:02x?}"));
+                let (java, ours) = (&row.frame[..], actual.as_deref());
+                mismatches.push(format!(
+                    "{full_name}\n   java {java:02x?}\n   ours {ours:02x?}"
+                ));
             }
         }
     }
     assert!(
-        wrong.is_empty(),
-        "{} wrong, {compared:?}:\n{}",
-        wrong.len(),
-        wrong.join("\n")
+        mismatches.is_empty(),
+        "{} wrong, {counts:?}:\n{}",
+        mismatches.len(),
+        mismatches.join("\n")
     );
-    worlds
+    replays
         .values()
-        .for_each(|replay| replay.is_quiet("the end"));
-    compared
+        .for_each(|replay| replay.assert_drained("the end"));
+    counts
 }
 
 #[test]
-fn conversations_of_3_9_3_are_answered_with_the_same_bytes() {
-    let all = Compared {
+fn replies_match_apache_3_9_3_capture() {
+    let expected = Counts {
         equal: 151,
         different: 0,
-        left_out: 6,
+        skipped: 6,
     };
-    assert_eq!(play("3.9.3"), all);
+    assert_eq!(replay_capture("3.9.3"), expected);
 }
 
 #[test]
-fn conversations_of_3_8_0_are_answered_with_the_same_bytes_but_where_3_9_differs() {
-    let all = Compared {
+fn replies_match_apache_3_8_0_capture_except_where_3_9_differs() {
+    let expected = Counts {
         equal: 144,
         different: 2,
-        left_out: 0,
+        skipped: 0,
     };
-    assert_eq!(play("3.8.0"), all);
+    assert_eq!(replay_capture("3.8.0"), expected);
 }

@@ -22,38 +22,38 @@ async fn write(client: &Client, path: &str, data: impl ToString) {
     let data = data.to_string();
     eventually("a write", WAIT_TIMEOUT, async || {
         let created = client.create(path, data.clone()).await.map(drop);
-        let done = match created {
+        let result = match created {
             Err(error) if error.is_node_exists() => {
                 client.set_data(path, data.clone()).await.map(drop)
             }
-            done => done,
+            result => result,
         };
         let is_known =
-            !matches!(&done, Err(error) if matches!(error.kind(), ErrorKind::ConnectionLost));
-        is_known.then(|| done.expect("a write"))
+            !matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::ConnectionLost));
+        is_known.then(|| result.expect("a write"))
     })
     .await;
 }
 
 #[tokio::test]
-async fn clients_of_every_member_see_what_others_write() {
+async fn writes_are_visible_on_all_members_after_sync() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut clients = Vec::new();
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
         clients.push(Client::connect(server.connect_string()).await.unwrap());
     }
-    for (at, client) in clients.iter().enumerate() {
-        client.create(format!("/{at}"), "x").await.unwrap();
+    for (index, client) in clients.iter().enumerate() {
+        client.create(format!("/{index}"), "x").await.unwrap();
         for other in &clients {
             other.sync("/").await.unwrap();
-            assert!(other.exists(format!("/{at}")).await.unwrap().is_some());
+            assert!(other.exists(format!("/{index}")).await.unwrap().is_some());
         }
     }
 }
 
 #[tokio::test]
-async fn writes_go_on_when_the_leader_is_killed() {
+async fn writes_resume_after_leader_is_killed() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
@@ -68,7 +68,7 @@ async fn writes_go_on_when_the_leader_is_killed() {
 
 /// Who waits for the next leader is not served before; who was served by the old one goes on with the next.
 #[tokio::test]
-async fn another_member_leads_when_the_leader_is_paused() {
+async fn paused_leader_is_replaced_and_catches_up_on_resume() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
@@ -83,15 +83,15 @@ async fn another_member_leads_when_the_leader_is_paused() {
     ensemble.resume(old);
     // It has to hear first that it leads no more.
     let server = ensemble.member(old).unwrap();
-    let there = Client::connect(server.connect_string()).await.unwrap();
-    let there = retrying(&there);
-    there.sync("/").await.unwrap();
-    assert_eq!(there.get_data("/before").await.unwrap().data, "after");
+    let old_client = Client::connect(server.connect_string()).await.unwrap();
+    let old_client = retrying(&old_client);
+    old_client.sync("/").await.unwrap();
+    assert_eq!(old_client.get_data("/before").await.unwrap().data, "after");
 }
 
 /// A leader that is cut off from the others gets nothing agreed on, and gives up; what the others wrote meanwhile is there once it is back.
 #[tokio::test]
-async fn a_minority_serves_nobody_until_the_partition_is_over() {
+async fn partitioned_leader_is_replaced_and_catches_up_after_heal() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
@@ -106,13 +106,13 @@ async fn a_minority_serves_nobody_until_the_partition_is_over() {
     ensemble.heal();
     with_timeout(ensemble.wait_until_serving()).await;
     let server = ensemble.member(old).unwrap();
-    let there = retrying(&Client::connect(server.connect_string()).await.unwrap());
-    there.sync("/").await.unwrap();
-    assert!(there.exists("/meanwhile").await.unwrap().is_some());
+    let reader = retrying(&Client::connect(server.connect_string()).await.unwrap());
+    reader.sync("/").await.unwrap();
+    assert!(reader.exists("/meanwhile").await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn a_member_without_its_disk_is_given_everything() {
+async fn wiped_member_resyncs_all_data() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let client = retrying(&client);
@@ -123,18 +123,18 @@ async fn a_member_without_its_disk_is_given_everything() {
         ensemble.restart(member).await.unwrap();
         with_timeout(ensemble.wait_until_serving()).await;
         let server = ensemble.member(member).unwrap();
-        let there = retrying(&Client::connect(server.connect_string()).await.unwrap());
-        there.sync("/").await.unwrap();
-        for known in 0..=member {
-            let found = there.exists(format!("/{known}")).await.unwrap();
-            assert!(found.is_some(), "/{known} on member {member}");
+        let reader = retrying(&Client::connect(server.connect_string()).await.unwrap());
+        reader.sync("/").await.unwrap();
+        for earlier in 0..=member {
+            let found = reader.exists(format!("/{earlier}")).await.unwrap();
+            assert!(found.is_some(), "/{earlier} on member {member}");
         }
     }
 }
 
 /// Observers never lead, and do not count for a majority; their clients write as others do.
 #[tokio::test]
-async fn observers_serve_and_do_not_vote() {
+async fn observers_serve_clients_but_do_not_vote() {
     let builder = ZkEnsemble::builder().observers(2);
     let mut ensemble = with_timeout(builder.start()).await.unwrap();
     assert_eq!(ensemble.len(), 5);
@@ -155,9 +155,9 @@ async fn observers_serve_and_do_not_vote() {
 
 /// The client of the killed member goes on at another one, as the same session, and its node never goes.
 #[tokio::test]
-async fn a_session_moves_with_its_nodes() {
+async fn session_and_ephemerals_survive_member_failover() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let witness = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
+    let reader = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
     let client = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
     let session = client.session_id();
     let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
@@ -169,23 +169,23 @@ async fn a_session_moves_with_its_nodes() {
         assert_eq!(client.session_id(), session);
         ensemble.restart(member).await.unwrap();
         with_timeout(ensemble.wait_until_serving()).await;
-        witness.sync("/").await.unwrap();
-        let seen = witness.exists("/mine").await.unwrap().unwrap();
+        reader.sync("/").await.unwrap();
+        let seen = reader.exists("/mine").await.unwrap().unwrap();
         assert_eq!((seen.czxid, seen.ephemeral_owner), (created, session));
     }
 }
 
 /// However a session ends, and whichever member is told, its nodes go everywhere.
 #[tokio::test]
-async fn nodes_of_ended_sessions_go_on_all_members() {
+async fn session_end_deletes_ephemerals_on_all_members() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut readers = Vec::new();
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
         readers.push(Client::connect(server.connect_string()).await.unwrap());
     }
-    for way in 0..4 {
-        let home = ensemble.member(way % 3).unwrap();
+    for case in 0..4 {
+        let home = ensemble.member(case % 3).unwrap();
         let client = Client::connect(home.connect_string()).await.unwrap();
         let session = client.session_id();
         let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
@@ -194,12 +194,12 @@ async fn nodes_of_ended_sessions_go_on_all_members() {
             reader.sync("/").await.unwrap();
             assert!(reader.exists("/mine").await.unwrap().is_some());
         }
-        if way == 3 {
+        if case == 3 {
             with_timeout(client.close()).await.unwrap();
         } else {
             // At any member: that of the client, the leader, or another one.
-            let told = ensemble.member((way + 1) % 3).unwrap();
-            assert!(told.expire_session(session), "way {way}");
+            let target = ensemble.member((case + 1) % 3).unwrap();
+            assert!(target.expire_session(session), "way {case}");
             wait_state(&client, |_| client.session_id() != session).await;
         }
         for reader in &readers {
@@ -218,7 +218,7 @@ async fn nodes_of_ended_sessions_go_on_all_members() {
 
 /// A client that ends its session does not wait for it. Its member asks the next leader, too, if the one that was asked is gone.
 #[tokio::test]
-async fn a_farewell_outlives_the_leader_that_heard_it() {
+async fn close_session_survives_leader_change() {
     let ensemble =
         ZkEnsemble::builder().configure(|config| config.max_session_timeout = Some(600_000));
     let ensemble = ensemble.start().await.unwrap();
@@ -226,19 +226,19 @@ async fn a_farewell_outlives_the_leader_that_heard_it() {
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     let home = ensemble.member(others[0]).unwrap();
     // It would live for longer than this test.
-    let (mut leaving, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
-    assert_eq!(leaving.create("/mine", b"", 1), ErrorCode::OK);
-    let witness = retrying(&Client::connect(home.connect_string()).await.unwrap());
-    assert!(witness.exists("/mine").await.unwrap().is_some());
+    let (mut closing, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
+    assert_eq!(closing.create("/mine", b"", 1), ErrorCode::OK);
+    let reader = retrying(&Client::connect(home.connect_string()).await.unwrap());
+    assert!(reader.exists("/mine").await.unwrap().is_some());
 
     // Whatever the leader is told now is lost.
     ensemble.partition(&[&[old], &others]);
-    let farewell = request(Xid(7), OpCode::CLOSE_SESSION, &Request::Empty);
-    leaving.send_bytes(&farewell).unwrap();
-    leaving.close();
+    let close_request = request(Xid(7), OpCode::CLOSE_SESSION, &Request::Empty);
+    closing.send_bytes(&close_request).unwrap();
+    closing.close();
 
     eventually("the node is gone", WAIT_TIMEOUT, async || {
-        witness
+        reader
             .exists("/mine")
             .await
             .unwrap()
@@ -250,7 +250,7 @@ async fn a_farewell_outlives_the_leader_that_heard_it() {
 
 /// Without `sync`: a client sees its own writes, in the order in which it has made them, and never an older state.
 #[tokio::test]
-async fn a_client_sees_its_own_writes_in_order() {
+async fn client_reads_its_own_writes_in_order() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut tasks = JoinSet::new();
     for member in 0..3 {
@@ -274,26 +274,26 @@ async fn a_client_sees_its_own_writes_in_order() {
 
 /// Two clients and one mutex. Whoever is inside has written last; the server refuses what a former holder writes.
 #[tokio::test]
-async fn a_mutex_keeps_others_out_while_leaders_are_killed() {
+async fn mutex_stays_exclusive_while_leaders_are_killed() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let inside = Arc::new(AtomicUsize::new(0));
+    let holders = Arc::new(AtomicUsize::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     for _ in 0..2 {
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
-        let (inside, stop) = (Arc::clone(&inside), Arc::clone(&stop));
+        let (holders, stop) = (Arc::clone(&holders), Arc::clone(&stop));
         tasks.spawn(async move {
-            let mut turns = 0;
+            let mut acquisitions = 0;
             while !stop.load(Ordering::Acquire) {
                 let guard = with_timeout(mutex.acquire()).await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
                 tokio::task::yield_now().await;
-                inside.fetch_sub(1, Ordering::SeqCst);
+                holders.fetch_sub(1, Ordering::SeqCst);
                 with_timeout(guard.release()).await.unwrap();
-                turns += 1;
+                acquisitions += 1;
             }
-            turns
+            acquisitions
         });
     }
     for _ in 0..5 {
@@ -304,15 +304,18 @@ async fn a_mutex_keeps_others_out_while_leaders_are_killed() {
         with_timeout(ensemble.wait_until_serving()).await;
     }
     stop.store(true, Ordering::Release);
-    let turns = tasks.join_all().await;
-    assert!(turns.iter().all(|turns| *turns > 0), "{turns:?}");
+    let acquisitions = tasks.join_all().await;
+    assert!(
+        acquisitions.iter().all(|acquisitions| *acquisitions > 0),
+        "{acquisitions:?}"
+    );
 }
 
 #[tokio::test]
-async fn an_ensemble_on_directories_comes_back_with_its_data() {
-    let scratch = tempfile::TempDir::new().unwrap();
+async fn on_disk_ensemble_keeps_data_across_restarts() {
+    let dir = tempfile::TempDir::new().unwrap();
     for start in 0..3 {
-        let builder = ZkEnsemble::builder().data_dir(scratch.path());
+        let builder = ZkEnsemble::builder().data_dir(dir.path());
         let ensemble = with_timeout(builder.start()).await.unwrap();
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         for earlier in 0..start {
@@ -326,7 +329,7 @@ async fn an_ensemble_on_directories_comes_back_with_its_data() {
 
 /// The members have their own time: the test's may stand still, and elections go on.
 #[tokio::test(start_paused = true)]
-async fn paused_time_does_not_disturb_an_ensemble() {
+async fn ensemble_fails_over_while_time_is_paused() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::builder(ensemble.connect_string())
         .unwrap()
@@ -348,7 +351,7 @@ async fn paused_time_does_not_disturb_an_ensemble() {
 
 /// An election takes real time. A paused clock that went on meanwhile would end the session.
 #[tokio::test(start_paused = true)]
-async fn paused_time_waits_for_elections() {
+async fn paused_clock_waits_for_elections() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     for round in 0..10 {
         let path = format!("/{round}");
@@ -359,11 +362,11 @@ async fn paused_time_waits_for_elections() {
         let client = client.connect().await.unwrap();
         client.create(&path, "").await.unwrap();
         with_timeout(ensemble.kill(leader)).await;
-        let killed = tokio::time::Instant::now();
+        let killed_at = tokio::time::Instant::now();
         client.set_data(&path, "new").await.unwrap();
         // Where an election takes more than a second, the client loses its connection and waits a moment before it comes back.
-        let passed = killed.elapsed();
-        assert!(passed < Duration::from_secs(1), "{passed:?} went by");
+        let elapsed = killed_at.elapsed();
+        assert!(elapsed < Duration::from_secs(1), "{elapsed:?} went by");
         client.close().await.unwrap();
         ensemble.restart(leader).await.unwrap();
         with_timeout(ensemble.wait_until_serving()).await;
@@ -372,7 +375,7 @@ async fn paused_time_waits_for_elections() {
 
 /// Each member has the faults of a single server, for the clients that it has.
 #[tokio::test]
-async fn members_have_the_faults_of_a_single_server() {
+async fn members_support_standalone_fault_injection() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
@@ -381,11 +384,11 @@ async fn members_have_the_faults_of_a_single_server() {
         let path = format!("/{member}");
 
         // Written, and not answered.
-        let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
-        let failed = client.create(&path, "").await.unwrap_err();
+        let fault = server.drop_next_reply(Operation::Create, AfterDrop::Close);
+        let error = client.create(&path, "").await.unwrap_err();
         assert!(
-            lost.triggered() && matches!(failed.kind(), ErrorKind::ConnectionLost),
-            "{failed}"
+            fault.triggered() && matches!(error.kind(), ErrorKind::ConnectionLost),
+            "{error}"
         );
         let client = retrying(&client);
         assert!(client.exists(&path).await.unwrap().is_some());
@@ -419,7 +422,7 @@ async fn members_have_the_faults_of_a_single_server() {
 
 /// What holds up or keeps away the clients of one member does not concern those of the others.
 #[tokio::test]
-async fn faults_of_one_member_spare_the_clients_of_the_others() {
+async fn faults_on_one_member_do_not_affect_clients_of_others() {
     const DELAY: Duration = Duration::from_millis(100);
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     for member in 0..3 {
@@ -428,81 +431,91 @@ async fn faults_of_one_member_spare_the_clients_of_the_others() {
         let session = client.session_id();
         assert!(server.sessions().contains(&session));
         let other = ensemble.member((member + 1) % 3).unwrap();
-        let elsewhere = Client::connect(other.connect_string()).await.unwrap();
+        let other_client = Client::connect(other.connect_string()).await.unwrap();
 
-        let late = server.delay_replies(Operation::Exists, DELAY);
-        elsewhere.exists("/").await.unwrap();
-        assert!(!late.triggered());
-        let asked = Instant::now();
+        let delay = server.delay_replies(Operation::Exists, DELAY);
+        other_client.exists("/").await.unwrap();
+        assert!(!delay.triggered());
+        let started = Instant::now();
         client.exists("/").await.unwrap();
-        assert!(late.triggered() && asked.elapsed() >= DELAY);
-        late.clear();
+        assert!(delay.triggered() && started.elapsed() >= DELAY);
+        delay.clear();
 
-        for everybody in [false, true] {
-            let refusing = if everybody {
+        for refuse_all in [false, true] {
+            let fault = if refuse_all {
                 server.refuse_connections()
             } else {
                 server.refuse_session(session)
             };
             assert!(server.drop_connection(session));
-            with_timeout(refusing.wait()).await;
-            elsewhere.exists("/").await.unwrap();
-            refusing.clear();
+            with_timeout(fault.wait()).await;
+            other_client.exists("/").await.unwrap();
+            fault.clear();
             client.exists("/").await.unwrap();
             assert_eq!(client.session_id(), session);
         }
 
         // A network of one client.
         let network = server.network();
-        let distant = Client::builder(server.connect_string()).unwrap();
-        let distant = distant
+        let isolated = Client::builder(server.connect_string()).unwrap();
+        let isolated = isolated
             .connector(network.connector())
             .session_timeout(SHORT_SESSION);
-        let distant = distant.connect().await.unwrap();
-        let lost = distant.session_id();
+        let isolated = isolated.connect().await.unwrap();
+        let expired_session = isolated.session_id();
         network.disconnect();
         eventually(
             "the session is over on all members",
             WAIT_TIMEOUT,
             async || {
-                let over = |member| !ensemble.member(member).unwrap().sessions().contains(&lost);
-                (0..3).all(over).then_some(())
+                let is_expired = |member| {
+                    !ensemble
+                        .member(member)
+                        .unwrap()
+                        .sessions()
+                        .contains(&expired_session)
+                };
+                (0..3).all(is_expired).then_some(())
             },
         )
         .await;
         network.reconnect();
-        retrying(&distant).exists("/").await.unwrap();
-        assert_ne!(distant.session_id(), lost);
+        retrying(&isolated).exists("/").await.unwrap();
+        assert_ne!(isolated.session_id(), expired_session);
         assert_eq!(client.session_id(), session);
     }
 }
 
 /// As at a single server: each is answered, and the later one has the session.
 #[tokio::test]
-async fn two_connections_that_ask_for_one_session_are_both_answered() {
+async fn concurrent_reattaches_to_one_session_both_get_replies() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let addr = ensemble.member((leader + 1) % 3).unwrap().addr().unwrap();
-    let begin = move || RawConnection::session(addr, 10_000).unwrap();
-    let (_first, session) = blocking(begin).await;
+    let open_session = move || RawConnection::session(addr, 10_000).unwrap();
+    let (_first, session) = blocking(open_session).await;
     // What the leader is asked meanwhile waits.
     ensemble.pause(leader);
     let (id, passwd) = (session.session_id, session.passwd);
-    let ask = move || {
+    let send_attach = move || {
         let mut connection = RawConnection::open(addr).unwrap();
-        let asked = connection.send_attach(10_000, id, passwd.as_bytes());
-        asked.unwrap();
+        let sent = connection.send_attach(10_000, id, passwd.as_bytes());
+        sent.unwrap();
         connection
     };
-    let asking = [blocking(ask.clone()).await, blocking(ask).await];
+    let connections = [
+        blocking(send_attach.clone()).await,
+        blocking(send_attach).await,
+    ];
     eventually("both wait for the leader", WAIT_TIMEOUT, async || {
-        let told = blocking(move || four_letter(addr, "mntr").unwrap()).await;
-        told.contains("zk_connection_revalidate_count\t2\n")
+        let metrics = blocking(move || four_letter(addr, "mntr").unwrap()).await;
+        metrics
+            .contains("zk_connection_revalidate_count\t2\n")
             .then_some(())
     })
     .await;
     ensemble.resume(leader);
-    for mut connection in asking {
+    for mut connection in connections {
         let attached = blocking(move || connection.recv_attach()).await;
         assert_eq!(attached.unwrap().expect("it lives").session_id, id);
     }
@@ -510,7 +523,7 @@ async fn two_connections_that_ask_for_one_session_are_both_answered() {
 
 /// A test can wait until a member has what a client has written at another one.
 #[tokio::test]
-async fn a_member_says_how_far_it_is() {
+async fn last_zxid_tracks_applied_writes() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
@@ -520,22 +533,22 @@ async fn a_member_says_how_far_it_is() {
             (server.last_zxid() >= written).then_some(())
         })
         .await;
-        let there = Client::connect(server.connect_string()).await.unwrap();
-        assert!(there.exists("/a").await.unwrap().is_some());
+        let reader = Client::connect(server.connect_string()).await.unwrap();
+        assert!(reader.exists("/a").await.unwrap().is_some());
     }
 }
 
 /// What the tests of `conformance` rely on with `ZK_TEST_SERVER=leader-churn`: a client of a member that lives loses no connection and no
 /// request, whoever leads.
 #[tokio::test]
-async fn who_is_at_a_member_that_lives_does_not_notice_that_leaders_die() {
+async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
     let start = || EmbeddedEnsemble::start_with_leader_churn(&Options::default(), Disks::Simulated);
-    let members = blocking(start).await;
-    let members = members.unwrap();
-    let client = Client::connect(members.addr().to_string()).await.unwrap();
+    let ensemble = blocking(start).await;
+    let ensemble = ensemble.unwrap();
+    let client = Client::connect(ensemble.addr().to_string()).await.unwrap();
     let client = client.without_retries();
     let mut version = client.create("/a", "").await.unwrap().stat.version;
-    while members.leaders_killed() < 5 {
+    while ensemble.leaders_killed() < 5 {
         let written = with_timeout(client.set_data("/a", "").send())
             .await
             .unwrap();
@@ -546,7 +559,7 @@ async fn who_is_at_a_member_that_lives_does_not_notice_that_leaders_die() {
 
 /// After a `restart` whose future was dropped there is nothing left to start, and that is said.
 #[tokio::test]
-async fn a_restart_after_one_that_was_dropped_fails() {
+async fn restart_fails_after_canceled_restart() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     loop {
         ensemble.kill(0).await;
@@ -561,20 +574,20 @@ async fn a_restart_after_one_that_was_dropped_fails() {
 }
 
 #[tokio::test]
-async fn a_directory_for_all_members_is_refused() {
+async fn shared_data_log_dir_is_rejected() {
     let log = tempfile::tempdir().unwrap();
-    let wanted = log.path().to_owned();
-    let builder = ZkEnsemble::builder().configure(|config| config.data_log_dir = Some(wanted));
+    let log_dir = log.path().to_owned();
+    let builder = ZkEnsemble::builder().configure(|config| config.data_log_dir = Some(log_dir));
     let error = builder.start().await.unwrap_err().to_string();
     assert!(error.contains("data_dir"), "{error}");
 }
 
 /// As Apache ZooKeeper's members do, for the scripts that ask.
 #[tokio::test]
-async fn members_say_who_leads() {
+async fn four_letter_words_report_member_roles() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
     // On a busy machine another one may lead a moment later.
-    let all_say_so = async || {
+    let check_roles = async || {
         let leader = ensemble.wait_for_leader().await;
         for member in 0..4 {
             let mode = match member {
@@ -582,44 +595,44 @@ async fn members_say_who_leads() {
                 _ if member == leader => "leader",
                 _ => "follower",
             };
-            let answer = ask(&ensemble, member, "srvr").await;
-            let state = ask(&ensemble, member, "mntr").await;
-            let says_so = answer.contains(&format!("Mode: {mode}\n"))
-                && state.contains(&format!("zk_server_state\t{mode}\n"));
-            if !says_so {
+            let srvr = query_member(&ensemble, member, "srvr").await;
+            let mntr = query_member(&ensemble, member, "mntr").await;
+            let reports_mode = srvr.contains(&format!("Mode: {mode}\n"))
+                && mntr.contains(&format!("zk_server_state\t{mode}\n"));
+            if !reports_mode {
                 return None;
             }
         }
         Some(leader)
     };
-    let leader = eventually("all say what they are", WAIT_TIMEOUT, all_say_so).await;
+    let leader = eventually("all say what they are", WAIT_TIMEOUT, check_roles).await;
     for member in (0..3).filter(|member| *member != leader) {
         ensemble.kill(member).await;
     }
-    let silent = "This ZooKeeper instance is not currently serving requests\n";
+    let not_serving = "This ZooKeeper instance is not currently serving requests\n";
     eventually(
         "the observer says that it does not serve",
         WAIT_TIMEOUT,
-        async || (ask(&ensemble, 3, "srvr").await == silent).then_some(()),
+        async || (query_member(&ensemble, 3, "srvr").await == not_serving).then_some(()),
     )
     .await;
-    assert_eq!(ask(&ensemble, 3, "ruok").await, "imok");
+    assert_eq!(query_member(&ensemble, 3, "ruok").await, "imok");
 }
 
-async fn ask(ensemble: &ZkEnsemble, member: usize, word: &'static str) -> String {
+async fn query_member(ensemble: &ZkEnsemble, member: usize, command: &'static str) -> String {
     let address = ensemble.member(member).unwrap().addr().unwrap();
-    blocking(move || four_letter(address, word).unwrap()).await
+    blocking(move || four_letter(address, command).unwrap()).await
 }
 
 #[tokio::test]
 #[should_panic(expected = "no member 3: there are 0 to 2")]
-async fn a_member_that_does_not_exist_cannot_be_paused() {
+async fn pause_panics_on_unknown_member() {
     ZkEnsemble::start(3).await.unwrap().pause(3);
 }
 
 #[tokio::test]
 #[should_panic(expected = "no member 3: there are 0 to 2")]
-async fn a_member_that_does_not_exist_cannot_be_cut_off() {
+async fn partition_panics_on_unknown_member() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     ensemble.partition(&[&[1, 2, 3]]);
 }

@@ -6,7 +6,7 @@ use testkit::wait::with_timeout;
 use zk_client::Client;
 use zk_server_lite::ZkEnsemble;
 
-fn snapshots(dir: &Path, member: usize) -> usize {
+fn snapshot_count(dir: &Path, member: usize) -> usize {
     let dir = dir.join((member + 1).to_string()).join("version-2");
     let names = std::fs::read_dir(dir).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -14,7 +14,7 @@ fn snapshots(dir: &Path, member: usize) -> usize {
 }
 
 #[tokio::test]
-async fn a_member_takes_snapshots_and_starts_from_them() {
+async fn members_take_snapshots_and_recover_from_them() {
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkEnsemble::builder().data_dir(dir.path());
     let builder = builder.configure(|config| {
@@ -24,7 +24,7 @@ async fn a_member_takes_snapshots_and_starts_from_them() {
     let mut ensemble = builder.start().await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let mut count = 0;
-    while (0..3).any(|member| snapshots(dir.path(), member) < 4) {
+    while (0..3).any(|member| snapshot_count(dir.path(), member) < 4) {
         client.create(format!("/{count}"), "").await.unwrap();
         count += 1;
         assert!(count < 5000, "no member takes so few snapshots");
@@ -41,7 +41,7 @@ async fn a_member_takes_snapshots_and_starts_from_them() {
 
 /// What a start has read counts for the next snapshot. Otherwise the log would grow, and each start take longer.
 #[tokio::test]
-async fn a_member_that_is_often_restarted_takes_snapshots() {
+async fn frequently_restarted_member_still_takes_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkEnsemble::builder().members(1).data_dir(dir.path());
     let builder = builder.configure(|config| {
@@ -51,7 +51,7 @@ async fn a_member_that_is_often_restarted_takes_snapshots() {
     let mut ensemble = builder.start().await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let mut starts = 0;
-    while snapshots(dir.path(), 0) < 2 {
+    while snapshot_count(dir.path(), 0) < 2 {
         // Less than the half of `snapCount`, after which one may be due.
         for write in 0..20 {
             client
@@ -68,7 +68,7 @@ async fn a_member_that_is_often_restarted_takes_snapshots() {
 }
 
 #[tokio::test]
-async fn one_member_is_an_ensemble() {
+async fn single_member_ensemble_elects_itself() {
     let ensemble = with_timeout(ZkEnsemble::start(1)).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/alone", "").await.unwrap();
@@ -77,7 +77,7 @@ async fn one_member_is_an_ensemble() {
 
 /// Each member counts by itself, also from what it has read or was sent.
 #[tokio::test]
-async fn all_members_count_for_quotas() {
+async fn quota_usage_matches_on_all_members_after_restarts() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let quota = "/zookeeper/quota/q";
@@ -106,7 +106,7 @@ async fn all_members_count_for_quotas() {
         let address = ensemble.member(member).unwrap().connect_string();
         let reader = Client::connect(address).await.unwrap();
         reader.sync("/").await.unwrap();
-        let counted = reader.get_data(&stats).await.unwrap();
-        assert_eq!(counted.data, "count=5,bytes=12", "member {member}");
+        let usage = reader.get_data(&stats).await.unwrap();
+        assert_eq!(usage.data, "count=5,bytes=12", "member {member}");
     }
 }

@@ -11,13 +11,13 @@ use zk_proto::{ErrorCode, OpCode};
 use zk_server_lite::ZkEnsemble;
 
 #[tokio::test]
-async fn delayed_write_does_not_commit_after_a_leader_change() {
+async fn delayed_write_does_not_commit_after_leader_change() {
     let mut ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_write_after_leader_change(&mut ensemble).await;
 }
 
 #[tokio::test]
-async fn reconnected_client_sees_its_write_in_flight() {
+async fn reconnected_client_sees_its_in_flight_write() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..2 {
         fencing::reconnect_with_write_in_flight(&ensemble, to).await;
@@ -25,7 +25,7 @@ async fn reconnected_client_sees_its_write_in_flight() {
 }
 
 #[tokio::test]
-async fn write_pipelined_on_an_abandoned_handshake_does_not_commit() {
+async fn write_pipelined_on_abandoned_handshake_does_not_commit() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..3 {
         fencing::delayed_handshake_with_pipelined_write(&ensemble, to).await;
@@ -33,20 +33,20 @@ async fn write_pipelined_on_an_abandoned_handshake_does_not_commit() {
 }
 
 #[tokio::test]
-async fn pipelined_write_is_rejected_by_a_member_that_did_not_apply_the_move() {
+async fn pipelined_write_is_rejected_by_member_that_missed_session_move() {
     let mut ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_handshake_after_snap_sync(&mut ensemble).await;
 }
 
 #[tokio::test]
-async fn pipelined_write_is_rejected_when_handshakes_share_one_move() {
+async fn pipelined_write_is_rejected_when_handshakes_share_one_session_move() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
 
 /// The member misses the move, and has the requests buffered when it rejoins.
 #[tokio::test]
-async fn requests_buffered_at_a_partitioned_member_do_not_commit_after_a_move() {
+async fn requests_at_partitioned_member_do_not_commit_after_session_move() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (stale, other) = ((leader + 1) % 3, (leader + 2) % 3);

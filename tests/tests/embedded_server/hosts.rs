@@ -9,23 +9,23 @@ use zk_client::{Client, CreateMode, Error, ErrorKind, HostsError};
 use zk_server_lite::ZkEnsemble;
 
 /// The member that has the client's connection.
-async fn member_of(ensemble: &ZkEnsemble, client: &Client) -> Option<usize> {
+async fn connected_member(ensemble: &ZkEnsemble, client: &Client) -> Option<usize> {
     let session = format!("sid=0x{:x},", client.session_id().0);
     for member in 0..ensemble.len() {
         let Some(address) = ensemble.member(member).and_then(|server| server.addr()) else {
             continue;
         };
-        let told = blocking(move || four_letter(address, "cons").unwrap()).await;
-        if told.contains(&session) {
+        let cons = blocking(move || four_letter(address, "cons").unwrap()).await;
+        if cons.contains(&session) {
             return Some(member);
         }
     }
     None
 }
 
-async fn until_at(ensemble: &ZkEnsemble, client: &Client, member: usize) {
+async fn wait_until_connected_to(ensemble: &ZkEnsemble, client: &Client, member: usize) {
     eventually("the client is at that member", WAIT_TIMEOUT, async || {
-        (member_of(ensemble, client).await == Some(member)).then_some(())
+        (connected_member(ensemble, client).await == Some(member)).then_some(())
     })
     .await;
 }
@@ -35,18 +35,18 @@ fn address(ensemble: &ZkEnsemble, member: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_client_moves_with_its_session_and_none_of_its_writes_fails() {
+async fn update_hosts_moves_session_without_failing_writes() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(address(&ensemble, 0)).await.unwrap();
     let session = client.session_id();
     client.create("/all", "").await.unwrap();
-    let ends = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..10)
         .map(|_| {
-            let (client, ends) = (client.without_retries(), Arc::clone(&ends));
+            let (client, stop) = (client.without_retries(), Arc::clone(&stop));
             tokio::spawn(async move {
                 let mut written = 0;
-                while !ends.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let create = client.create("/all/n-", "");
                     create.mode(CreateMode::EphemeralSequential).await?;
                     written += 1;
@@ -57,9 +57,9 @@ async fn a_client_moves_with_its_session_and_none_of_its_writes_fails() {
         .collect();
     for member in [1, 2, 0, 1] {
         client.update_hosts(address(&ensemble, member)).unwrap();
-        until_at(&ensemble, &client, member).await;
+        wait_until_connected_to(&ensemble, &client, member).await;
     }
-    ends.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let mut written = 0;
     for writer in writers {
         written += with_timeout(writer).await.unwrap().expect("a write");
@@ -70,7 +70,7 @@ async fn a_client_moves_with_its_session_and_none_of_its_writes_fails() {
 }
 
 #[tokio::test]
-async fn a_client_learns_from_the_ensemble_which_members_there_are() {
+async fn follow_ensemble_discovers_all_members() {
     let mut ensemble = ZkEnsemble::builder()
         .members(3)
         .observers(1)
@@ -78,8 +78,8 @@ async fn a_client_learns_from_the_ensemble_which_members_there_are() {
         .await
         .unwrap();
     let hosts = address(&ensemble, 0);
-    let administrator = Client::connect(&hosts).await.unwrap();
-    administrator.create("/app", "").await.unwrap();
+    let admin = Client::connect(&hosts).await.unwrap();
+    admin.create("/app", "").await.unwrap();
     // The chroot has no configuration, and stays.
     let client = Client::builder(format!("{hosts}/app"))
         .unwrap()
@@ -104,11 +104,11 @@ async fn a_client_learns_from_the_ensemble_which_members_there_are() {
 }
 
 #[tokio::test]
-async fn a_list_that_cannot_be_meant_changes_nothing() {
+async fn invalid_or_equivalent_host_list_leaves_hosts_unchanged() {
     let ensemble = ZkEnsemble::start(1).await.unwrap();
     let hosts = ensemble.connect_string();
     let client = Client::connect(format!("{hosts}/app")).await.unwrap();
-    for (list, is_refused) in [
+    for (list, is_rejected) in [
         (String::new(), true),
         (format!("{hosts}/other"), true),
         (format!("{hosts}/app"), false),
@@ -116,14 +116,14 @@ async fn a_list_that_cannot_be_meant_changes_nothing() {
     ] {
         match client.update_hosts(&list) {
             Err(error) => {
-                assert!(is_refused, "{list}: {error}");
-                let ErrorKind::BadHosts(why) = error.kind() else {
+                assert!(is_rejected, "{list}: {error}");
+                let ErrorKind::BadHosts(reason) = error.kind() else {
                     panic!("{error}");
                 };
-                let is_chroot = matches!(why, HostsError::ChrootMismatch(..));
+                let is_chroot = matches!(reason, HostsError::ChrootMismatch(..));
                 assert_eq!(is_chroot, !list.is_empty());
             }
-            Ok(()) => assert!(!is_refused, "{list}"),
+            Ok(()) => assert!(!is_rejected, "{list}"),
         }
         let known: Vec<_> = client.hosts().iter().map(ToString::to_string).collect();
         assert_eq!(known, [&*hosts]);

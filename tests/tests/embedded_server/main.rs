@@ -3,19 +3,19 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod barriers;
+mod digest_mismatch;
 mod election_chaos;
 mod engine_golden;
 mod ensemble;
-mod ensemble_differs;
 mod ensemble_snapshots;
+mod error_messages;
 mod fencing;
 mod hosts;
-mod leaders_killed;
+mod leader_churn;
 mod mutex;
 mod mutex_chaos;
-mod on_network;
-mod paused;
+mod paused_time;
+mod process_ensemble;
 mod queues;
-mod refusals;
 mod safety_deadline;
 mod transactions;

@@ -1,9 +1,9 @@
 //! `InterProcessMutex` with the faults of the embedded server: random histories from a seed, and a process that was
 //! stopped.
 
-mod ends;
-mod limits;
-mod time;
+mod deadlines;
+mod termination;
+mod timeouts;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -46,7 +46,7 @@ fn mutex(client: &Client) -> InterProcessMutex {
     InterProcessMutex::new(client, PATH).unwrap()
 }
 
-async fn children(client: &Client) -> usize {
+async fn child_count(client: &Client) -> usize {
     match client.get_children(PATH).await {
         Ok(children) => children.names.len(),
         Err(error) if error.is_no_node() => 0,
@@ -54,18 +54,18 @@ async fn children(client: &Client) -> usize {
     }
 }
 
-async fn until_clean(client: &Client) {
+async fn wait_until_clean(client: &Client) {
     eventually("no children", WAIT_TIMEOUT, async || {
-        (children(client).await == 0).then_some(())
+        (child_count(client).await == 0).then_some(())
     })
     .await;
 }
 
 /// C2, R3: the create was done, its reply was swallowed and the connection stays silent.
 #[tokio::test(start_paused = true)]
-async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
+async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     let server = server().await;
-    let watcher = paused_client(&server, LONG_SESSION).await;
+    let observer = paused_client(&server, LONG_SESSION).await;
     let client = paused_client(&server, SHORT_SESSION).await;
     with_timeout(mutex(&client).acquire())
         .await
@@ -76,20 +76,20 @@ async fn fs_c2_a_swallowed_reply_makes_no_second_node() {
     for after in [AfterDrop::Close, AfterDrop::Blackhole] {
         server.drop_next_reply(Operation::Create, after);
         let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
-        assert_eq!(children(&watcher).await, 1);
+        assert_eq!(child_count(&observer).await, 1);
         assert!(guard.is_held());
         guard.release().await.unwrap();
         server.drop_next_reply(Operation::Delete, after);
         let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
-        assert_eq!(children(&watcher).await, 0);
+        assert_eq!(child_count(&observer).await, 0);
     }
 }
 
 /// K3, R1, T6: the process is stopped for longer than its session while it holds. On waking, before anything else can run,
 /// the guard knows, and work is not begun.
 #[tokio::test(start_paused = true)]
-async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
+async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
@@ -97,16 +97,16 @@ async fn fs_k3_after_a_pause_of_the_process_the_first_news_is_the_loss() {
     stall(SHORT_SESSION * 2).await;
     // The session's task and the guard's share this thread: neither has run since.
     assert_eq!(guard.state(), HoldState::Lost(LossReason::SessionEnded));
-    let began = AtomicBool::new(false);
-    let work = guard.run(async { began.store(true, Ordering::SeqCst) });
+    let started = AtomicBool::new(false);
+    let work = guard.run(async { started.store(true, Ordering::SeqCst) });
     assert!(work.await.unwrap_err().is_lost());
-    assert!(!began.load(Ordering::SeqCst), "one more step was taken");
+    assert!(!started.load(Ordering::SeqCst), "one more step was taken");
     assert!(guard.release().await.unwrap_err().is_lost());
 }
 
 /// Whoever follows the state hears of the loss also where the owner is faster to drop the guard than its keeper to take the loss in.
 #[tokio::test(start_paused = true)]
-async fn a_loss_does_not_become_a_release_when_the_guard_is_dropped() {
+async fn lost_state_is_kept_when_guard_is_dropped() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
@@ -120,7 +120,7 @@ async fn a_loss_does_not_become_a_release_when_the_guard_is_dropped() {
 
 /// Work that blocks its thread cannot be stopped; what comes of it does not count once another may have been at work.
 #[tokio::test(start_paused = true)]
-async fn work_that_blocks_its_thread_beyond_its_session_is_no_success() {
+async fn run_fails_if_work_blocks_past_session_timeout() {
     let server = server().await;
     for (pause, is_lost) in [(SHORT_SESSION * 7 / 6, false), (SHORT_SESSION * 2, true)] {
         let holder = paused_client(&server, SHORT_SESSION).await;
@@ -144,7 +144,7 @@ async fn stall(pause: Duration) {
 
 /// The server falls silent: doubt first, then loss by the client's own clock; the server ends nothing while it is frozen.
 #[tokio::test(start_paused = true)]
-async fn a_frozen_server_is_doubt_and_then_a_loss() {
+async fn paused_server_suspends_then_loses_lock() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
@@ -164,7 +164,7 @@ async fn a_frozen_server_is_doubt_and_then_a_loss() {
 
 /// What a free lock costs: one write and two reads, of which one travels with the write; and one write to let go.
 #[tokio::test]
-async fn an_uncontended_pair_costs_four_requests() {
+async fn uncontended_acquire_and_release_cost_four_requests() {
     let server = server().await;
     let proxy = testkit::proxy::Proxy::start(server.addr().unwrap())
         .await
@@ -186,42 +186,45 @@ async fn an_uncontended_pair_costs_four_requests() {
             .await
             .unwrap();
     }
-    let made = proxy.requests().split_off(before);
-    let made: Vec<_> = made.into_iter().filter(|op| *op != OpCode::PING).collect();
-    let pair = [
+    let requests = proxy.requests().split_off(before);
+    let requests: Vec<_> = requests
+        .into_iter()
+        .filter(|op| *op != OpCode::PING)
+        .collect();
+    let expected = [
         OpCode::CREATE2,
         OpCode::GET_CHILDREN2,
         OpCode::GET_DATA,
         OpCode::DELETE,
     ];
-    assert_eq!(made, pair.repeat(20));
+    assert_eq!(requests, expected.repeat(20));
 }
 
 /// R6 at a finer grain: replies come late and one by one, so that a future can be dropped between any two of them.
 #[tokio::test]
-async fn curator_79_dropped_between_any_two_late_replies() {
+async fn curator_79_cancel_between_delayed_replies_leaks_no_node() {
     let server = server().await;
-    let watcher = client(&server, LONG_SESSION).await;
+    let observer = client(&server, LONG_SESSION).await;
     let client = client(&server, LONG_SESSION).await;
     for polls in 1.. {
-        let holder = with_timeout(mutex(&watcher).acquire()).await.unwrap();
+        let holder = with_timeout(mutex(&observer).acquire()).await.unwrap();
         server.delay_replies(Operation::Any, Duration::from_millis(3));
         let mutex = mutex(&client);
         let acquire = async {
-            let let_go = async {
+            let release = async {
                 eventually("two in the queue", WAIT_TIMEOUT, async || {
-                    (children(&watcher).await == 2).then_some(())
+                    (child_count(&observer).await == 2).then_some(())
                 })
                 .await;
                 holder.release().await.unwrap();
             };
-            tokio::join!(mutex.acquire(), let_go).0
+            tokio::join!(mutex.acquire(), release).0
         };
-        let done = with_timeout(drop_after(acquire, polls)).await;
-        let finished = done.is_some();
-        drop(done);
+        let result = with_timeout(drop_after(acquire, polls)).await;
+        let finished = result.is_some();
+        drop(result);
         server.clear_faults();
-        until_clean(&watcher).await;
+        wait_until_clean(&observer).await;
         if finished {
             assert!(polls > 2, "nothing was swept");
             break;
@@ -231,10 +234,10 @@ async fn curator_79_dropped_between_any_two_late_replies() {
 
 /// What a history of holds under faults must show.
 #[derive(Default)]
-struct Register {
+struct History {
     /// Holders whose session lives, as the server says: by token.
-    inside: BTreeMap<u64, SessionId>,
-    highest: u64,
+    holders: BTreeMap<u64, SessionId>,
+    highest_token: u64,
     grants: usize,
     losses: usize,
 }
@@ -242,27 +245,27 @@ struct Register {
 /// T10: holds of several clients while sessions expire, connections are cut, replies get lost. A grant while an earlier holder
 /// believes that it holds is right only if the server has ended that one's session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_faults_never_let_two_live_sessions_in() {
+async fn random_faults_never_grant_lock_to_two_live_sessions() {
     let seed = seed();
     let server = Arc::new(server().await);
-    let register = Arc::new(Mutex::new(Register::default()));
+    let history = Arc::new(Mutex::new(History::default()));
     let running = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
-    for number in 0..6u64 {
+    for index in 0..6u64 {
         // Short enough that a client which goes while disconnected leaves its node for less than this test waits.
         let client = client(&server, Duration::from_secs(5)).await;
-        let (server, register, running) = (
+        let (server, history, running) = (
             Arc::clone(&server),
-            Arc::clone(&register),
+            Arc::clone(&history),
             Arc::clone(&running),
         );
         running.fetch_add(1, Ordering::SeqCst);
         tasks.push(tokio::spawn(async move {
-            let mut random = fastrand::Rng::with_seed(seed.wrapping_add(number));
+            let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(index));
             let mutex = mutex(&client);
             for _ in 0..15 {
-                let guard = match random.u8(..4) {
-                    0 => drop_after(mutex.acquire(), random.usize(1..10))
+                let guard = match rng.u8(..4) {
+                    0 => drop_after(mutex.acquire(), rng.usize(1..10))
                         .await
                         .transpose()
                         .unwrap(),
@@ -272,11 +275,11 @@ async fn random_faults_never_let_two_live_sessions_in() {
                 };
                 let Some(guard) = guard else { continue };
                 let token = guard.fencing_token().get();
-                enter(&server, &register, token, guard.session_id(), seed);
+                record_grant(&server, &history, token, guard.session_id(), seed);
                 // The work; long enough to lose the lock in it now and then.
-                tokio::time::sleep(Duration::from_millis(random.u64(..25))).await;
-                let lost = leave(&register, token, guard.state());
-                if random.bool() || lost {
+                tokio::time::sleep(Duration::from_millis(rng.u64(..25))).await;
+                let lost = record_release(&history, token, guard.state());
+                if rng.bool() || lost {
                     drop(guard);
                 } else {
                     // A loss between the look and the release is no failure.
@@ -287,7 +290,7 @@ async fn random_faults_never_let_two_live_sessions_in() {
             running.fetch_sub(1, Ordering::SeqCst);
         }));
     }
-    let mut random = fastrand::Rng::with_seed(seed ^ 0xfa17);
+    let mut rng = fastrand::Rng::with_seed(seed ^ 0xfa17);
     let started = Instant::now();
     while running.load(Ordering::SeqCst) > 0 {
         assert!(
@@ -297,8 +300,8 @@ async fn random_faults_never_let_two_live_sessions_in() {
         // Safety under faults first, then they stop, and everybody must come to an end.
         if started.elapsed() < Duration::from_secs(3) {
             let sessions = server.sessions();
-            let victim = random.choice(sessions);
-            match (random.u8(..6), victim) {
+            let victim = rng.choice(sessions);
+            match (rng.u8(..6), victim) {
                 (0 | 1, Some(victim)) => drop(server.expire_session(victim)),
                 (2, Some(victim)) => drop(server.drop_connection(victim)),
                 (3, _) => drop(server.drop_next_reply(Operation::Create, AfterDrop::Close)),
@@ -309,48 +312,54 @@ async fn random_faults_never_let_two_live_sessions_in() {
             // Also those that have not met their request: a client to which each costs a connection waits longer each time.
             server.clear_faults();
         }
-        tokio::time::sleep(Duration::from_millis(random.u64(1..30))).await;
+        tokio::time::sleep(Duration::from_millis(rng.u64(1..30))).await;
     }
     for task in tasks {
         with_timeout(task).await.unwrap();
     }
     let (grants, losses) = {
-        let register = register.lock().unwrap();
-        (register.grants, register.losses)
+        let history = history.lock().unwrap();
+        (history.grants, history.losses)
     };
     println!("{grants} grants, {losses} losses");
     assert!(grants > 10, "seed {seed}");
-    let watcher = client(&server, LONG_SESSION).await;
-    until_clean(&watcher).await;
+    let observer = client(&server, LONG_SESSION).await;
+    wait_until_clean(&observer).await;
 }
 
-fn enter(server: &ZkServer, register: &Mutex<Register>, token: u64, session: SessionId, seed: u64) {
-    let mut register = register.lock().unwrap();
+fn record_grant(
+    server: &ZkServer,
+    history: &Mutex<History>,
+    token: u64,
+    session: SessionId,
+    seed: u64,
+) {
+    let mut history = history.lock().unwrap();
     // The server's own list: a session that is not on it holds nothing.
     let live = server.sessions();
-    for (other, owner) in &register.inside {
+    for (other, owner) in &history.holders {
         assert!(
             !live.contains(owner),
             "{token:#x} was let in while {other:#x} holds with session {owner}; seed {seed}"
         );
     }
-    assert!(token > register.highest, "tokens; seed {seed}");
-    register.highest = token;
-    register.grants += 1;
-    register.inside.insert(token, session);
+    assert!(token > history.highest_token, "tokens; seed {seed}");
+    history.highest_token = token;
+    history.grants += 1;
+    history.holders.insert(token, session);
 }
 
-fn leave(register: &Mutex<Register>, token: u64, state: HoldState) -> bool {
-    let mut register = register.lock().unwrap();
-    register.inside.remove(&token);
+fn record_release(history: &Mutex<History>, token: u64, state: HoldState) -> bool {
+    let mut history = history.lock().unwrap();
+    history.holders.remove(&token);
     let lost = matches!(state, HoldState::Lost(_));
-    register.losses += usize::from(lost);
+    history.losses += usize::from(lost);
     lost
 }
 
 /// With nothing wrong but a blocked thread, the error names it.
 #[tokio::test(start_paused = true)]
-async fn work_that_blocks_its_runtime_is_named_as_the_cause() {
+async fn error_names_blocked_runtime_as_cause() {
     let server = server().await;
     let client = paused_client(&server, SHORT_SESSION).await;
     let guard = mutex(&client).acquire().await.unwrap();

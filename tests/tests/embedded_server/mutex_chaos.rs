@@ -24,66 +24,66 @@ use zk_recipes::{
 pub(super) const PATH: &str = "/locks/a";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(9);
 /// No step takes longer: the others' turns and outages before it.
-pub(super) const STEP: Duration = Duration::from_secs(900);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Readers need one of these each, a writer all.
-const READERS: u32 = 1_000;
+const RW_PERMITS: u32 = 1_000;
 
 /// Who is at work, and what was seen.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct History {
     /// How much there is to hold, and how much of it is held by those at work.
-    room: u32,
-    taken: u32,
+    capacity: u32,
+    in_use: u32,
     /// The token of the newest holder who had it all.
-    highest: u64,
-    shifts: usize,
-    together: usize,
-    pub(super) stopped: usize,
+    highest_token: u64,
+    sections: usize,
+    overlaps: usize,
+    pub(super) interrupted: usize,
 }
 
-impl Log {
-    pub(super) fn new(room: u32) -> Self {
+impl History {
+    pub(super) fn new(capacity: u32) -> Self {
         Self {
-            room,
-            taken: 0,
-            highest: 0,
-            shifts: 0,
-            together: 0,
-            stopped: 0,
+            capacity,
+            in_use: 0,
+            highest_token: 0,
+            sections: 0,
+            overlaps: 0,
+            interrupted: 0,
         }
     }
 }
 
 /// Somebody at work: gone with its work, however that ends.
-pub(super) struct AtWork(u32, Arc<Mutex<Log>>);
+pub(super) struct CriticalSection(u32, Arc<Mutex<History>>);
 
-impl AtWork {
-    pub(super) fn begin(token: u64, share: u32, log: &Arc<Mutex<Log>>, seed: u64) -> Self {
-        let mut now = log.lock().unwrap();
+impl CriticalSection {
+    pub(super) fn enter(token: u64, share: u32, history: &Arc<Mutex<History>>, seed: u64) -> Self {
+        let mut state = history.lock().unwrap();
         assert!(
-            now.taken + share <= now.room,
-            "{token} begins with {share} beside {now:?}; seed {seed}"
+            state.in_use + share <= state.capacity,
+            "{token} begins with {share} beside {state:?}; seed {seed}"
         );
         assert!(
-            token >= now.highest,
+            token >= state.highest_token,
             "{token} after {}; seed {seed}",
-            now.highest
+            state.highest_token
         );
-        now.together += usize::from(now.taken > 0);
-        now.taken += share;
-        now.shifts += 1;
-        if share == now.room {
-            now.highest = token;
+        state.overlaps += usize::from(state.in_use > 0);
+        state.in_use += share;
+        state.sections += 1;
+        if share == state.capacity {
+            state.highest_token = token;
         }
-        Self(share, Arc::clone(log))
+        Self(share, Arc::clone(history))
     }
 }
 
-impl Drop for AtWork {
+impl Drop for CriticalSection {
     fn drop(&mut self) {
-        let log = self.1.lock();
-        log.unwrap_or_else(PoisonError::into_inner).taken -= self.0;
+        let history = self.1.lock();
+        history.unwrap_or_else(PoisonError::into_inner).in_use -= self.0;
     }
 }
 
@@ -92,67 +92,67 @@ pub(super) fn run_time() -> Duration {
     Duration::from_secs(scaled(360, 3_600))
 }
 
-pub(super) fn ms(random: &mut fastrand::Rng, most: u64) -> Duration {
-    Duration::from_millis(random.u64(..most))
+pub(super) fn random_millis(rng: &mut fastrand::Rng, max_millis: u64) -> Duration {
+    Duration::from_millis(rng.u64(..max_millis))
 }
 
-pub(super) async fn weather(wire: Proxy, mut random: fastrand::Rng) {
+pub(super) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
     loop {
-        tokio::time::sleep(ms(&mut random, 30_000)).await;
-        match random.u8(..6) {
-            0 => wire.disconnect_all(),
+        tokio::time::sleep(random_millis(&mut rng, 30_000)).await;
+        match rng.u8(..6) {
+            0 => proxy.disconnect_all(),
             3 => {
                 // Longer than a session lives.
-                wire.latency(ms(&mut random, 12_000));
-                tokio::time::sleep(ms(&mut random, 30_000)).await;
-                wire.latency(Duration::from_millis(1));
+                proxy.latency(random_millis(&mut rng, 12_000));
+                tokio::time::sleep(random_millis(&mut rng, 30_000)).await;
+                proxy.latency(Duration::from_millis(1));
             }
-            1 => wire.latency(ms(&mut random, 400)),
+            1 => proxy.latency(random_millis(&mut rng, 400)),
             2 => {
-                wire.emulate_read_only(true);
-                wire.disconnect_all();
-                tokio::time::sleep(ms(&mut random, 20_000)).await;
-                wire.emulate_read_only(false);
-                wire.disconnect_all();
+                proxy.emulate_read_only(true);
+                proxy.disconnect_all();
+                tokio::time::sleep(random_millis(&mut rng, 20_000)).await;
+                proxy.emulate_read_only(false);
+                proxy.disconnect_all();
             }
             _ => {
-                wire.blackhole(true);
-                tokio::time::sleep(ms(&mut random, 25_000)).await;
-                wire.blackhole(false);
+                proxy.blackhole(true);
+                tokio::time::sleep(random_millis(&mut rng, 25_000)).await;
+                proxy.blackhole(false);
             }
         }
     }
 }
 
 /// Asks somebody to let go, who does not; whoever waits behind him hears of the change.
-async fn ask_to_let_go<R: TimedRecipe>(client: Client, mut random: fastrand::Rng) {
+async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng) {
     loop {
-        tokio::time::sleep(ms(&mut random, 10_000)).await;
+        tokio::time::sleep(random_millis(&mut rng, 10_000)).await;
         for parent in R::parents(PATH) {
             let Ok(children) = client.get_children(&parent).await else {
                 continue;
             };
-            if let Some(child) = random.choice(children.names) {
-                let asked = Revoker::attempt_revoke(&client, format!("{parent}/{child}"));
-                asked.await.unwrap();
+            if let Some(child) = rng.choice(children.names) {
+                let revoke = Revoker::attempt_revoke(&client, format!("{parent}/{child}"));
+                revoke.await.unwrap();
             }
         }
     }
 }
 
-/// Acquires in one way or another, and says how much of the [room](Log::room) that is.
-async fn acquired<R: TimedRecipe>(
+/// Acquires in one way or another, and says how much of the [room](History::capacity) that is.
+async fn acquire_randomly<R: TimedRecipe>(
     recipe: &R,
     share: u32,
-    random: &mut fastrand::Rng,
+    rng: &mut fastrand::Rng,
 ) -> Result<Option<(Guard, u32)>, Error> {
     let any: &dyn Any = recipe;
-    let guard = match random.u8(..6) {
+    let guard = match rng.u8(..6) {
         0 => recipe.try_acquire().await?,
-        1 => recipe.acquire_timeout(ms(random, 10_000)).await?,
+        1 => recipe.acquire_timeout(random_millis(rng, 10_000)).await?,
         2 => recipe.acquire_timeout(Duration::ZERO).await?,
         3 => {
-            let polls = random.usize(1..12);
+            let polls = rng.usize(1..12);
             drop_after(recipe.acquire(), polls).await.transpose()?
         }
         // What only some can do.
@@ -160,7 +160,7 @@ async fn acquired<R: TimedRecipe>(
             if let Some(mutex) = any.downcast_ref::<InterProcessMutex>() {
                 Some(mutex.acquire_as(&Owner::new()).await?)
             } else if let Some(semaphore) = any.downcast_ref::<InterProcessSemaphoreV2>() {
-                let leases = random.u32(1..=3);
+                let leases = rng.u32(1..=3);
                 let guard = semaphore.acquire_many(leases).await?;
                 return Ok(Some((guard, leases)));
             } else {
@@ -174,10 +174,10 @@ async fn acquired<R: TimedRecipe>(
 
 struct Contender<R> {
     recipe: R,
-    /// How much of the [room](Log::room) it takes.
+    /// How much of the [room](History::capacity) it takes.
     share: u32,
-    log: Arc<Mutex<Log>>,
-    random: fastrand::Rng,
+    history: Arc<Mutex<History>>,
+    rng: fastrand::Rng,
     seed: u64,
 }
 
@@ -185,8 +185,8 @@ impl<R: TimedRecipe> Contender<R> {
     async fn run(mut self) {
         let (started, seed) = (Instant::now(), self.seed);
         while started.elapsed() < run_time() {
-            let done = tokio::time::timeout(STEP, self.step()).await;
-            match done.unwrap_or_else(|_| panic!("{}: a step hangs; seed {seed}", R::NAME)) {
+            let result = tokio::time::timeout(STEP_TIMEOUT, self.step()).await;
+            match result.unwrap_or_else(|_| panic!("{}: a step hangs; seed {seed}", R::NAME)) {
                 Ok(()) => {}
                 // An immediate attempt ends with its session, or with the search for a server.
                 Err(error)
@@ -195,28 +195,28 @@ impl<R: TimedRecipe> Contender<R> {
                         .is_some_and(|error| error.is_transient()) => {}
                 Err(error) => assert!(error.is_lost(), "{}: {error}; seed {seed}", R::NAME),
             }
-            tokio::time::sleep(ms(&mut self.random, 2_000)).await;
+            tokio::time::sleep(random_millis(&mut self.rng, 2_000)).await;
         }
     }
 
     async fn step(&mut self) -> Result<(), Error> {
-        let acquired = acquired(&self.recipe, self.share, &mut self.random).await?;
+        let acquired = acquire_randomly(&self.recipe, self.share, &mut self.rng).await?;
         let Some((mut guard, mut share)) = acquired else {
             return Ok(());
         };
         loop {
             let token = guard.fencing_token().get();
-            let time = ms(&mut self.random, 25_000);
+            let duration = random_millis(&mut self.rng, 25_000);
             let work = guard.run(async {
-                let _at_work = AtWork::begin(token, share, &self.log, self.seed);
-                tokio::time::sleep(time).await;
+                let _section = CriticalSection::enter(token, share, &self.history, self.seed);
+                tokio::time::sleep(duration).await;
             });
             match work.await {
                 Ok(()) => {
                     let any: &dyn Any = &self.recipe;
                     match any.downcast_ref::<InterProcessReadWriteLock>() {
                         // Goes on as a reader.
-                        Some(lock) if share == READERS && self.random.bool() => {
+                        Some(lock) if share == RW_PERMITS && self.rng.bool() => {
                             guard = lock.downgrade(guard).await?;
                             share = 1;
                         }
@@ -224,9 +224,9 @@ impl<R: TimedRecipe> Contender<R> {
                     }
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::MayHaveExpired) => {
-                    self.log.lock().unwrap().stopped += 1;
+                    self.history.lock().unwrap().interrupted += 1;
                     // Go on under this guard, if it is still good, or leave it.
-                    if self.random.bool() {
+                    if self.rng.bool() {
                         return Ok(());
                     }
                     guard.wait_resolved().await?;
@@ -234,7 +234,7 @@ impl<R: TimedRecipe> Contender<R> {
                 Err(error) => return Err(error),
             }
         }
-        if self.random.bool() {
+        if self.rng.bool() {
             guard.release().await?;
         }
         Ok(())
@@ -242,112 +242,119 @@ impl<R: TimedRecipe> Contender<R> {
 }
 
 /// The hour, for contenders of one kind; with `Peer`, every second one is of that.
-async fn an_hour_of<R: TimedRecipe, Other: TimedRecipe>(
-    room: u32,
+async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
+    capacity: u32,
     share: u32,
-    share_of_other: u32,
+    other_share: u32,
 ) {
     let seed = testkit::seed();
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let log = Arc::new(Mutex::new(Log::new(room)));
-    let (mut weathers, mut contenders) = (Vec::new(), JoinSet::new());
-    let mut wires = Vec::new();
+    let history = Arc::new(Mutex::new(History::new(capacity)));
+    let (mut fault_tasks, mut contenders) = (Vec::new(), JoinSet::new());
+    let mut proxies = Vec::new();
     let tasks = || {
         tokio::runtime::Handle::current()
             .metrics()
             .num_alive_tasks()
     };
     let before = tasks();
-    for number in 0..4 {
-        let wire = server.proxy();
+    for index in 0..4 {
+        let proxy = server.proxy();
         // What arrives takes time, as everywhere.
-        wire.latency(Duration::from_millis(1));
-        let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
-        let random = |salt| fastrand::Rng::with_seed(seed ^ (number << 8) ^ salt);
+        let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
         // Half of them share a session with another one.
-        for salt in 2..=2 + number % 2 {
-            let (log, random) = (Arc::clone(&log), random(salt));
+        for salt in 2..=2 + index % 2 {
+            let (history, rng) = (Arc::clone(&history), rng(salt));
             if salt == 2 {
                 let recipe = R::on(&client, PATH);
                 let contender = Contender {
                     recipe,
                     share,
-                    log,
-                    random,
+                    history,
+                    rng,
                     seed,
                 };
                 contenders.spawn(contender.run());
             } else {
-                let (recipe, share) = (Other::on(&client, PATH), share_of_other);
+                let (recipe, share) = (Other::on(&client, PATH), other_share);
                 let contender = Contender {
                     recipe,
                     share,
-                    log,
-                    random,
+                    history,
+                    rng,
                     seed,
                 };
                 contenders.spawn(contender.run());
             }
         }
-        weathers.push(tokio::spawn(weather(wire.clone(), random(1))));
-        wires.push(wire);
+        fault_tasks.push(tokio::spawn(network_faults(proxy.clone(), rng(1))));
+        proxies.push(proxy);
     }
-    let asks = server.proxy().client(TIMEOUT).await;
-    let asks = tokio::spawn(ask_to_let_go::<R>(asks, fastrand::Rng::with_seed(seed)));
-    while let Some(done) = contenders.join_next().await {
-        done.unwrap();
+    let revoker = server.proxy().client(TIMEOUT).await;
+    let revoker_task = tokio::spawn(revoke_randomly::<R>(
+        revoker,
+        fastrand::Rng::with_seed(seed),
+    ));
+    while let Some(result) = contenders.join_next().await {
+        result.unwrap();
     }
-    assert!(!asks.is_finished());
-    asks.abort();
-    for (wire, weather) in wires.iter().zip(weathers) {
-        weather.abort();
-        wire.heal();
-        wire.disconnect_all();
+    assert!(!revoker_task.is_finished());
+    revoker_task.abort();
+    for (proxy, fault_task) in proxies.iter().zip(fault_tasks) {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
     }
     {
-        let log = log.lock().unwrap();
-        println!("{log:?}");
+        let history = history.lock().unwrap();
+        println!("{history:?}");
         assert!(
-            log.shifts > scaled(10, 100) && log.stopped >= scaled(0, 1),
-            "{log:?}; seed {seed}"
+            history.sections > scaled(10, 100) && history.interrupted >= scaled(0, 1),
+            "{history:?}; seed {seed}"
         );
-        assert_eq!(log.together > 0, room > 1, "{log:?}; seed {seed}");
+        assert_eq!(
+            history.overlaps > 0,
+            capacity > 1,
+            "{history:?}; seed {seed}"
+        );
     }
-    let watcher = server.proxy().client(TIMEOUT).await;
-    eventually("nothing is left", STEP, async || {
-        let nodes = node_count::<R>(&watcher, PATH).await;
+    let observer = server.proxy().client(TIMEOUT).await;
+    eventually("nothing is left", STEP_TIMEOUT, async || {
+        let nodes = node_count::<R>(&observer, PATH).await;
         (nodes == 0 && server.watches() == 0).then_some(())
     })
     .await;
-    drop(watcher);
-    eventually("no task is left", STEP, async || {
+    drop(observer);
+    eventually("no task is left", STEP_TIMEOUT, async || {
         (tasks() == before).then_some(())
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_mutexes() {
-    an_hour_of::<InterProcessMutex, InterProcessMutex>(1, 1, 1).await;
+async fn mutex_stays_exclusive_under_chaos() {
+    run_chaos::<InterProcessMutex, InterProcessMutex>(1, 1, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_readers_and_writers() {
-    an_hour_of::<ReadLock, InterProcessReadWriteLock>(READERS, 1, READERS).await;
+async fn read_write_lock_keeps_writers_exclusive_under_chaos() {
+    run_chaos::<ReadLock, InterProcessReadWriteLock>(RW_PERMITS, 1, RW_PERMITS).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_semaphores() {
-    an_hour_of::<InterProcessSemaphoreV2, InterProcessSemaphoreV2>(3, 1, 1).await;
+async fn semaphore_respects_lease_limit_under_chaos() {
+    run_chaos::<InterProcessSemaphoreV2, InterProcessSemaphoreV2>(3, 1, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_semaphore_mutexes() {
-    an_hour_of::<InterProcessSemaphoreMutex, InterProcessSemaphoreMutex>(1, 1, 1).await;
+async fn semaphore_mutex_stays_exclusive_under_chaos() {
+    run_chaos::<InterProcessSemaphoreMutex, InterProcessSemaphoreMutex>(1, 1, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_multi_locks() {
-    an_hour_of::<InterProcessMultiLock, InterProcessMultiLock>(1, 1, 1).await;
+async fn multi_lock_stays_exclusive_under_chaos() {
+    run_chaos::<InterProcessMultiLock, InterProcessMultiLock>(1, 1, 1).await;
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use zk_client::{Acl, Client, Id, Perms, SessionState};
 use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
 
-use super::mutex_chaos::{STEP, TIMEOUT, ms, run_time, weather};
+use super::mutex_chaos::{STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time};
 use testkit::seed;
 
 const PATH: &str = "/queues/a";
@@ -24,37 +24,37 @@ const CLIENTS: u64 = 3;
 
 /// What became of the items that one producer has put.
 #[derive(Debug, Default)]
-struct Puts {
+struct PutOutcomes {
     /// They are in the queue.
-    sure: BTreeSet<String>,
+    confirmed: BTreeSet<String>,
     /// The answer did not come, or nobody waited for it.
-    unsure: BTreeSet<String>,
+    unknown: BTreeSet<String>,
 }
 
 /// Puts items, each with a text of its own, until the hour is over.
-async fn produce(queue: DistributedQueue, number: u64, mut random: fastrand::Rng) -> Puts {
+async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) -> PutOutcomes {
     let started = Instant::now();
-    let mut puts = Puts::default();
+    let mut puts = PutOutcomes::default();
     for item in 0.. {
-        tokio::time::sleep(ms(&mut random, 8_000)).await;
+        tokio::time::sleep(random_millis(&mut rng, 8_000)).await;
         if started.elapsed() > run_time() {
             break;
         }
-        let item = format!("{number}-{item}");
+        let item = format!("{index}-{item}");
         let put = queue.put(item.as_str()).send();
-        let done = match random.u8(..5) {
-            0 => drop_after(put, random.usize(..8)).await,
+        let result = match rng.u8(..5) {
+            0 => drop_after(put, rng.usize(..8)).await,
             _ => Some(put.await),
         };
-        match done {
-            Some(Ok(())) => puts.sure.insert(item),
-            None => puts.unsure.insert(item),
+        match result {
+            Some(Ok(())) => puts.confirmed.insert(item),
+            None => puts.unknown.insert(item),
             Some(Err(error)) => {
                 let ErrorKind::Request(request) = error.kind() else {
                     panic!("{error}");
                 };
                 match request.outcome() {
-                    zk_client::Outcome::Unknown => puts.unsure.insert(item),
+                    zk_client::Outcome::Unknown => puts.unknown.insert(item),
                     // The session ended before it was sent. Should somebody get it, the book says so.
                     _ => false,
                 }
@@ -65,100 +65,110 @@ async fn produce(queue: DistributedQueue, number: u64, mut random: fastrand::Rng
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_work() {
+async fn each_item_is_acked_once_under_chaos() {
     let seed = seed();
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let book = SharedLedger::default();
-    let (mut weathers, mut workers, mut producers) = (Vec::new(), JoinSet::new(), JoinSet::new());
+    let ledger = SharedLedger::default();
+    let (mut fault_tasks, mut workers, mut producers) =
+        (Vec::new(), JoinSet::new(), JoinSet::new());
     let mut clients = Vec::new();
-    for number in 0..CLIENTS {
-        let wire = server.proxy();
-        wire.latency(Duration::from_millis(1));
-        let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
+    for index in 0..CLIENTS {
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
-        let mut random = fastrand::Rng::with_seed(seed ^ (number << 8));
+        let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
         let queue = DistributedQueue::new(&client, PATH).unwrap();
         clients.push(client);
-        weathers.push((wire.clone(), tokio::spawn(weather(wire, random.fork()))));
+        fault_tasks.push((
+            proxy.clone(),
+            tokio::spawn(network_faults(proxy, rng.fork())),
+        ));
         // Two of one session each.
         for _ in 0..2 {
-            let (consumer, longest) = (queue.consume(), Duration::from_secs(5));
-            workers.spawn(run_consumer(consumer, book.clone(), random.fork(), longest));
+            let (consumer, max_work_time) = (queue.consume(), Duration::from_secs(5));
+            workers.spawn(run_consumer(
+                consumer,
+                ledger.clone(),
+                rng.fork(),
+                max_work_time,
+            ));
         }
-        producers.spawn(produce(queue, number, random.fork()));
+        producers.spawn(produce(queue, index, rng.fork()));
     }
-    let (mut sure, mut unsure) = (BTreeSet::new(), BTreeSet::new());
-    let ended = tokio::time::timeout(run_time() + 2 * STEP, async {
+    let (mut confirmed, mut unknown) = (BTreeSet::new(), BTreeSet::new());
+    let join_all = tokio::time::timeout(run_time() + 2 * STEP_TIMEOUT, async {
         while let Some(puts) = producers.join_next().await {
             let puts = puts.unwrap();
-            sure.extend(puts.sure);
-            unsure.extend(puts.unsure);
+            confirmed.extend(puts.confirmed);
+            unknown.extend(puts.unknown);
         }
     });
-    ended
+    join_all
         .await
         .unwrap_or_else(|_| panic!("a producer hangs; seed {seed}"));
-    for (wire, weather) in weathers {
-        weather.abort();
-        wire.blackhole(false);
-        wire.emulate_read_only(false);
-        wire.latency(Duration::from_millis(1));
-        wire.disconnect_all();
+    for (proxy, fault_task) in fault_tasks {
+        fault_task.abort();
+        proxy.blackhole(false);
+        proxy.emulate_read_only(false);
+        proxy.latency(Duration::from_millis(1));
+        proxy.disconnect_all();
     }
-    let watcher = server.proxy().client(TIMEOUT).await;
-    let children = async |path: &str| match watcher.get_children(path).await {
+    let observer = server.proxy().client(TIMEOUT).await;
+    let children = async |path: &str| match observer.get_children(path).await {
         Ok(children) => children.names.len(),
         Err(error) if error.is_no_node() => 0,
         Err(error) => panic!("{error}"),
     };
-    let emptied = tokio::time::timeout(STEP, async {
+    let drained = tokio::time::timeout(STEP_TIMEOUT, async {
         while children(PATH).await > 0 {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     });
-    if emptied.await.is_err() {
-        let mut left = String::new();
+    if drained.await.is_err() {
+        let mut remaining = String::new();
         for path in [PATH.to_owned(), format!("{PATH}-locks")] {
-            for name in watcher.get_children(&path).await.unwrap().names {
-                let stat = watcher.exists(format!("{path}/{name}")).await.unwrap();
-                left += &format!("\n{path}/{name} {stat:?}");
+            for name in observer.get_children(&path).await.unwrap().names {
+                let stat = observer.exists(format!("{path}/{name}")).await.unwrap();
+                remaining += &format!("\n{path}/{name} {stat:?}");
             }
         }
         let states: Vec<_> = clients.iter().map(Client::state).collect();
-        panic!("the queue does not become empty; clients: {states:?}; nodes:{left}");
+        panic!("the queue does not become empty; clients: {states:?}; nodes:{remaining}");
     }
-    if let Some(ended) = workers.try_join_next() {
-        panic!("a stream has ended: {ended:?}; seed {seed}");
+    if let Some(result) = workers.try_join_next() {
+        panic!("a stream has ended: {result:?}; seed {seed}");
     }
     workers.shutdown().await;
     {
-        let book = book.lock();
+        let ledger = ledger.lock();
         println!(
             "{} done of {}, {} unsure",
-            book.acked.len(),
-            sure.len(),
-            book.in_doubt.len()
+            ledger.acked.len(),
+            confirmed.len(),
+            ledger.in_doubt.len()
         );
         assert!(
-            book.acked.len() > scaled(50, 500),
+            ledger.acked.len() > scaled(50, 500),
             "{}; seed {seed}",
-            book.acked.len()
+            ledger.acked.len()
         );
-        let lost: Vec<_> = sure
+        let lost: Vec<_> = confirmed
             .iter()
-            .filter(|item| !book.may_be_acked(item))
+            .filter(|item| !ledger.may_be_acked(item))
             .collect();
         assert!(lost.is_empty(), "{lost:?} are lost; seed {seed}");
         assert!(
-            book.acked
+            ledger
+                .acked
                 .iter()
-                .all(|item| sure.contains(item) || unsure.contains(item))
+                .all(|item| confirmed.contains(item) || unknown.contains(item))
         );
     }
     // The server deletes the empty containers of expired claims once a minute.
     eventually(
         "nothing is left",
-        STEP + Duration::from_secs(120),
+        STEP_TIMEOUT + Duration::from_secs(120),
         async || {
             let claims = children(&format!("{PATH}-locks")).await;
             (claims == 0 && server.watches() == 0).then_some(())
@@ -168,16 +178,16 @@ async fn an_hour_of_work() {
 }
 
 /// A server, and a client that takes one without writes where there is no other.
-async fn simulated() -> (SimulatedServer, Proxy, Client) {
+async fn setup() -> (SimulatedServer, Proxy, Client) {
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let wire = server.proxy();
-    let client = wire.builder(TIMEOUT).allow_read_only(true).connect();
+    let proxy = server.proxy();
+    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
-    (server, wire, client)
+    (server, proxy, client)
 }
 
 /// The client has found a server that takes no writes. The next one takes them.
-fn leave_read_only(wire: &Proxy, client: &Client) {
+fn leave_read_only(proxy: &Proxy, client: &Client) {
     assert!(matches!(
         client.state(),
         SessionState::Connected {
@@ -185,33 +195,33 @@ fn leave_read_only(wire: &Proxy, client: &Client) {
             ..
         }
     ));
-    wire.emulate_read_only(false);
-    wire.disconnect_all();
+    proxy.emulate_read_only(false);
+    proxy.disconnect_all();
 }
 
 /// The request that gives an item back is lost on its way, and the next server is cut off from its ensemble: that one can neither tell whether
 /// the request was done nor do it.
 #[tokio::test(start_paused = true)]
-async fn an_item_is_given_back_after_a_server_that_takes_no_writes() {
-    let (server, wire, client) = simulated().await;
+async fn lost_release_is_retried_after_read_only_period() {
+    let (server, proxy, client) = setup().await;
     let queue = DistributedQueue::new(&client, PATH).unwrap();
     queue.put("1").await.unwrap();
     let mut consumer = queue.consume();
     let delivery = consumer.next().await.unwrap().unwrap();
     let session = client.session_id();
 
-    wire.latency(Duration::from_secs(1));
+    proxy.latency(Duration::from_secs(1));
     drop((delivery, consumer));
     tokio::time::sleep(Duration::from_millis(500)).await;
-    wire.emulate_read_only(true);
-    wire.disconnect_all();
-    wire.latency(Duration::from_millis(1));
+    proxy.emulate_read_only(true);
+    proxy.disconnect_all();
+    proxy.latency(Duration::from_millis(1));
     tokio::time::sleep(TIMEOUT / 3).await;
-    leave_read_only(&wire, &client);
+    leave_read_only(&proxy, &client);
 
-    let watcher = server.proxy().client(TIMEOUT).await;
-    eventually("the claim is gone", STEP, async || {
-        let claims = watcher.get_children(format!("{PATH}-locks")).await;
+    let observer = server.proxy().client(TIMEOUT).await;
+    eventually("the claim is gone", STEP_TIMEOUT, async || {
+        let claims = observer.get_children(format!("{PATH}-locks")).await;
         let is_claim = |name: &String| name.starts_with("queue-");
         (!claims.unwrap().names.iter().any(is_claim)).then_some(())
     })
@@ -221,8 +231,8 @@ async fn an_item_is_given_back_after_a_server_that_takes_no_writes() {
 
 /// The answer to a claim is lost, and the next server is cut off from its ensemble. The claim is there, and is the consumer's own.
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
-    let (server, wire, client) = simulated().await;
+async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
+    let (server, proxy, client) = setup().await;
     let producer = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&producer, PATH).unwrap();
     // The next item is one event.
@@ -230,19 +240,19 @@ async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
     let mut consumer = DistributedQueue::new(&client, PATH).unwrap().consume();
     consumer.next().await.unwrap().unwrap().ack().await.unwrap();
     let mut next = std::pin::pin!(consumer.next());
-    let nothing = tokio::time::timeout(Duration::from_secs(1), &mut next).await;
-    assert!(nothing.is_err());
+    let idle = tokio::time::timeout(Duration::from_secs(1), &mut next).await;
+    assert!(idle.is_err());
     let session = client.session_id();
 
     // It hears of the item, and nothing else.
-    wire.disconnect_after_frames(1);
-    wire.emulate_read_only(true);
+    proxy.disconnect_after_frames(1);
+    proxy.emulate_read_only(true);
     queue.put("1").await.unwrap();
-    let waits = tokio::time::timeout(TIMEOUT / 3, &mut next).await;
-    assert!(waits.is_err());
-    leave_read_only(&wire, &client);
+    let pending = tokio::time::timeout(TIMEOUT / 3, &mut next).await;
+    assert!(pending.is_err());
+    leave_read_only(&proxy, &client);
 
-    let delivery = tokio::time::timeout(STEP, next).await;
+    let delivery = tokio::time::timeout(STEP_TIMEOUT, next).await;
     let delivery = delivery.expect("the item").unwrap().unwrap();
     assert_eq!(delivery.watcher().unwrap().session_id(), session);
     delivery.ack().await.unwrap();
@@ -251,25 +261,25 @@ async fn a_claim_is_recognised_after_a_server_that_takes_no_writes() {
 /// A consumer and its client are dropped in an outage, whatever the consumer was doing: what is left of them in this process ends with the
 /// session, and not when there is a server again.
 #[tokio::test(start_paused = true)]
-async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
+async fn consumer_dropped_during_outage_leaks_no_tasks() {
     let tasks = || {
         let runtime = tokio::runtime::Handle::current();
         runtime.metrics().num_alive_tasks()
     };
-    let mut left = Vec::new();
-    for consumes in [false, true] {
+    let mut leaked = Vec::new();
+    for with_consumer in [false, true] {
         let server = SimulatedServer::start(Duration::from_millis(100));
         let before = tasks();
-        let wire = server.proxy();
-        let client = wire.client(TIMEOUT).await;
+        let proxy = server.proxy();
+        let client = proxy.client(TIMEOUT).await;
         let queue = DistributedQueue::new(&client, PATH).unwrap();
         queue.put_all(["1", "2", "3"]).await.unwrap();
-        let mut consumer = consumes.then(|| queue.consume());
+        let mut consumer = with_consumer.then(|| queue.consume());
         let mut held = Vec::new();
         if let Some(consumer) = &mut consumer {
             held.push(consumer.next().await.unwrap().unwrap());
         }
-        wire.blackhole(true);
+        proxy.blackhole(true);
         if let Some(consumer) = &mut consumer {
             // It is about to claim the next one, and later to begin anew in another session.
             let next = tokio::time::timeout(TIMEOUT * 2, consumer.next());
@@ -277,15 +287,15 @@ async fn a_consumer_that_is_dropped_in_an_outage_is_gone_with_its_session() {
         } else {
             tokio::time::sleep(TIMEOUT * 2).await;
         }
-        drop((consumer, held, queue, client, wire));
+        drop((consumer, held, queue, client, proxy));
         tokio::time::sleep(TIMEOUT * 2).await;
-        left.push(tasks() - before);
+        leaked.push(tasks() - before);
     }
-    assert_eq!(left, [0, 0], "tasks without and with a consumer");
+    assert_eq!(leaked, [0, 0], "tasks without and with a consumer");
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
+async fn idle_consumer_releases_last_prefetched_item() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
@@ -305,7 +315,7 @@ async fn idle_consumer_gives_back_the_last_item_it_prefetched() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_consumer_gives_back_prefetched_items() {
+async fn failed_consumer_releases_prefetched_items() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
@@ -332,7 +342,7 @@ async fn failed_consumer_gives_back_prefetched_items() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sharded_consumer_polls_the_other_shards_after_one_fails() {
+async fn sharded_consumer_polls_other_shards_after_one_fails() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     client

@@ -25,18 +25,18 @@ async fn holders_stop_in_time_when_partitioned_with_their_server() {
 
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
-async fn holders_stop_in_time_with_a_long_tick() {
+async fn holders_stop_in_time_with_long_tick() {
     partitions::isolated_holders_stop_in_time(None, Ours, 1000).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
-async fn work_survives_a_rolling_restart_but_not_a_lost_quorum() {
+async fn work_survives_rolling_restart_but_not_quorum_loss() {
     partitions::work_survives_rolling_restart_but_not_quorum_loss(None, Ours).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_holds_need_a_heartbeat_only_after_the_session_was_idle() {
+async fn short_holds_need_heartbeat_only_after_idle_period() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
@@ -56,7 +56,7 @@ async fn short_holds_need_a_heartbeat_only_after_the_session_was_idle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holds_share_one_heartbeat_that_stops_with_the_last() {
+async fn holds_share_one_heartbeat_until_last_release() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
@@ -73,7 +73,7 @@ async fn holds_share_one_heartbeat_that_stops_with_the_last() {
 
 /// Each is granted on a session whose evidence has run out while it waited.
 #[tokio::test(start_paused = true)]
-async fn leadership_and_deliveries_are_safe_after_a_long_wait() {
+async fn leadership_and_deliveries_are_safe_after_long_wait() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let other = server.proxy().client(TIMEOUT).await;
     let client = server.proxy().client(TIMEOUT).await;
@@ -101,15 +101,15 @@ async fn leadership_and_deliveries_are_safe_after_a_long_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_stops_work_only_if_it_outlasts_the_deadline() {
+async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let guard = with_timeout(mutex.acquire()).await.unwrap();
-    let outage = async |length| {
+    let outage = async |duration| {
         proxy.blackhole(true);
-        sleep(length).await;
+        sleep(duration).await;
         proxy.blackhole(false);
         sleep(TIMEOUT * 2).await;
     };
@@ -123,7 +123,7 @@ async fn outage_stops_work_only_if_it_outlasts_the_deadline() {
 
 /// Without failover, the client would notice the dead connection only as the deadline passes.
 #[tokio::test(start_paused = true)]
-async fn work_survives_a_connection_that_dies_silently() {
+async fn work_survives_silent_connection_failure() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(TIMEOUT / 100);
@@ -132,13 +132,13 @@ async fn work_survives_a_connection_that_dies_silently() {
     let guard = mutex.acquire().await.unwrap();
     for phase in 0..20 {
         proxy.stall_open_connections();
-        let length = TIMEOUT * 2 + TIMEOUT / 60 * phase;
-        guard.run(sleep(length)).await.unwrap();
+        let duration = TIMEOUT * 2 + TIMEOUT / 60 * phase;
+        guard.run(sleep(duration)).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_starts_with_a_third_of_the_timeout_after_any_idle_time() {
+async fn new_guard_is_safe_for_third_of_timeout_after_any_idle_time() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
@@ -153,7 +153,7 @@ async fn guard_starts_with_a_third_of_the_timeout_after_any_idle_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn view_of_an_expired_session_is_not_safe_in_the_next() {
+async fn view_of_expired_session_stays_unsafe_in_next_session() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;

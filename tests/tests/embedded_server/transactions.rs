@@ -21,66 +21,69 @@ use zk_recipes::{
 
 use super::mutex_chaos::run_time;
 
-use super::mutex_chaos::{ms, weather};
+use super::mutex_chaos::{network_faults, random_millis};
 use testkit::seed;
 
 const PATH: &str = "/shop";
 const NAMES: [&str; 3] = ["bank", "orders", "stock"];
-const TIMEOUT: Duration = Duration::from_secs(9);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 /// No step takes longer: all outages before it.
-const STEP: Duration = Duration::from_secs(900);
-const TIME_LIMIT: Duration = Duration::from_secs(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the services have on their disks.
 #[derive(Debug, Default)]
-struct Disks {
-    begun: usize,
+struct DurableState {
+    started: usize,
     prepared: BTreeSet<(&'static str, String)>,
     decided: BTreeMap<String, TransactionDecision>,
 }
 
-impl Disks {
+impl DurableState {
     /// Somebody is told a decision: it is that of all others, and of the last time.
-    fn decide(&mut self, id: &str, decision: &TransactionDecision, seed: u64) {
-        let before = self.decided.entry(id.to_owned());
-        let before = before.or_insert_with(|| decision.clone());
-        assert_eq!(before, decision, "{id}; seed {seed}");
+    fn record_decision(&mut self, id: &str, decision: &TransactionDecision, seed: u64) {
+        let recorded = self.decided.entry(id.to_owned());
+        let recorded = recorded.or_insert_with(|| decision.clone());
+        assert_eq!(recorded, decision, "{id}; seed {seed}");
         let prepared = |name| self.prepared.contains(&(name, id.to_owned()));
-        let all = NAMES.into_iter().all(prepared);
-        assert!(all || !decision.is_committed(), "{id}; seed {seed}");
+        let all_prepared = NAMES.into_iter().all(prepared);
+        assert!(
+            all_prepared || !decision.is_committed(),
+            "{id}; seed {seed}"
+        );
     }
 }
 
 struct Service {
-    wire: Proxy,
-    disks: Arc<Mutex<Disks>>,
-    random: fastrand::Rng,
+    proxy: Proxy,
+    state: Arc<Mutex<DurableState>>,
+    rng: fastrand::Rng,
     seed: u64,
 }
 
 impl Service {
     async fn client(&self) -> Client {
         loop {
-            let client = self.wire.builder(TIMEOUT).allow_read_only(true);
+            let client = self.proxy.builder(SESSION_TIMEOUT).allow_read_only(true);
             if let Ok(client) = client.connect().await {
                 return client;
             }
         }
     }
 
-    fn decide(&self, id: &str, decision: &TransactionDecision) {
-        let mut disks = self.disks.lock().unwrap();
-        disks.decide(id, decision, self.seed);
+    fn record_decision(&self, id: &str, decision: &TransactionDecision) {
+        let mut state = self.state.lock().unwrap();
+        state.record_decision(id, decision, self.seed);
     }
 
     /// One process after the other, each of which ends anywhere.
-    async fn take_part(mut self, name: &'static str) {
+    async fn run_participant(mut self, name: &'static str) {
         loop {
             let client = self.client().await;
-            for _ in 0..self.random.u8(1..4) {
-                let polls = self.random.usize(1..200);
-                if let Some(ended) = drop_after(self.serve(&client, name), polls).await {
-                    panic!("{ended:?}; seed {}", self.seed);
+            for _ in 0..self.rng.u8(1..4) {
+                let polls = self.rng.usize(1..200);
+                if let Some(result) = drop_after(self.serve(&client, name), polls).await {
+                    panic!("{result:?}; seed {}", self.seed);
                 }
             }
         }
@@ -92,17 +95,17 @@ impl Service {
             match task {
                 TransactionTask::Vote(vote) => {
                     let prepared = (name, vote.id().to_owned());
-                    let is_prepared = self.disks.lock().unwrap().prepared.contains(&prepared);
-                    if !is_prepared && self.random.u8(..10) == 0 {
+                    let is_prepared = self.state.lock().unwrap().prepared.contains(&prepared);
+                    if !is_prepared && self.rng.u8(..10) == 0 {
                         vote.no("none left").await?;
                         continue;
                     }
-                    self.disks.lock().unwrap().prepared.insert(prepared);
-                    tokio::time::sleep(ms(&mut self.random, 3_000)).await;
+                    self.state.lock().unwrap().prepared.insert(prepared);
+                    tokio::time::sleep(random_millis(&mut self.rng, 3_000)).await;
                     vote.yes().await?;
                 }
                 TransactionTask::Apply(decided) => {
-                    self.decide(decided.id(), decided.decision());
+                    self.record_decision(decided.id(), decided.decision());
                     decided.mark_applied().await?;
                 }
             }
@@ -111,18 +114,18 @@ impl Service {
     }
 
     /// The same for the coordinator, until the hour is over and everything is decided.
-    async fn coordinate(mut self) {
+    async fn run_coordinator(mut self) {
         let started = Instant::now();
         loop {
             let client = self.client().await;
-            let is_over = started.elapsed() > run_time();
-            let polls = match is_over {
+            let is_draining = started.elapsed() > run_time();
+            let polls = match is_draining {
                 true => usize::MAX,
-                false => self.random.usize(1..200),
+                false => self.rng.usize(1..200),
             };
-            let ended = drop_after(self.begin(&client, is_over), polls).await;
-            match ended.transpose() {
-                Ok(Some(())) if is_over => return,
+            let result = drop_after(self.run_transactions(&client, is_draining), polls).await;
+            match result.transpose() {
+                Ok(Some(())) if is_draining => return,
                 Ok(_) => {}
                 Err(error) => panic!("{error}; seed {}", self.seed),
             }
@@ -130,24 +133,24 @@ impl Service {
     }
 
     /// Ends what an earlier process has begun, and after that begins one transaction after the other.
-    async fn begin(&mut self, client: &Client, is_over: bool) -> Result<(), Error> {
+    async fn run_transactions(&mut self, client: &Client, is_draining: bool) -> Result<(), Error> {
         let coordinator = TransactionCoordinator::new(client, PATH)?;
         loop {
             for transaction in coordinator.unfinished().await? {
                 let decision = transaction.decision().await?;
-                self.decide(transaction.id(), &decision);
+                self.record_decision(transaction.id(), &decision);
                 transaction.finish().await?;
             }
-            if is_over {
+            if is_draining {
                 return Ok(());
             }
-            tokio::time::sleep(ms(&mut self.random, 10_000)).await;
+            tokio::time::sleep(random_millis(&mut self.rng, 10_000)).await;
             let id = {
-                let mut disks = self.disks.lock().unwrap();
-                disks.begun += 1;
-                disks.begun.to_string()
+                let mut state = self.state.lock().unwrap();
+                state.started += 1;
+                state.started.to_string()
             };
-            let mut transaction = coordinator.begin(&id).timeout(TIME_LIMIT);
+            let mut transaction = coordinator.begin(&id).timeout(TRANSACTION_TIMEOUT);
             for name in NAMES {
                 transaction = transaction.participant(name, "");
             }
@@ -157,31 +160,32 @@ impl Service {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_of_transactions() {
+async fn decisions_agree_despite_crashes_and_network_faults() {
     let seed = seed();
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let disks = Arc::new(Mutex::new(Disks::default()));
-    let (mut weathers, mut participants) = (JoinSet::new(), JoinSet::new());
+    let state = Arc::new(Mutex::new(DurableState::default()));
+    let (mut fault_tasks, mut participants) = (JoinSet::new(), JoinSet::new());
     let mut service = |number: u64| {
-        let wire = server.proxy();
-        wire.latency(Duration::from_millis(1));
-        let mut random = fastrand::Rng::with_seed(seed ^ (number << 8));
-        weathers.spawn(weather(wire.clone(), random.fork()));
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let mut rng = fastrand::Rng::with_seed(seed ^ (number << 8));
+        fault_tasks.spawn(network_faults(proxy.clone(), rng.fork()));
         Service {
-            wire,
-            disks: Arc::clone(&disks),
-            random,
+            proxy,
+            state: Arc::clone(&state),
+            rng,
             seed,
         }
     };
     for (number, name) in (1..).zip(NAMES) {
-        participants.spawn(service(number).take_part(name));
+        participants.spawn(service(number).run_participant(name));
     }
-    let coordinator = tokio::time::timeout(run_time() + STEP, service(0).coordinate()).await;
+    let coordinator =
+        tokio::time::timeout(run_time() + STEP_TIMEOUT, service(0).run_coordinator()).await;
     assert!(coordinator.is_ok(), "the coordinator hangs; seed {seed}");
 
-    let watcher: Client = server.proxy().client(TIMEOUT).await;
-    eventually("all have applied everything", STEP, async || {
+    let watcher: Client = server.proxy().client(SESSION_TIMEOUT).await;
+    eventually("all have applied everything", STEP_TIMEOUT, async || {
         for name in NAMES {
             match watcher
                 .get_children(format!("{PATH}/participants/{name}"))
@@ -196,24 +200,30 @@ async fn an_hour_of_transactions() {
     })
     .await;
     // A participant that has failed says why.
-    if let Some(ended) = participants.try_join_next() {
-        ended.unwrap();
+    if let Some(result) = participants.try_join_next() {
+        result.unwrap();
     }
     participants.shutdown().await;
-    weathers.shutdown().await;
-    let decided = std::mem::take(&mut disks.lock().unwrap().decided);
-    let count = |wanted: fn(&TransactionDecision) -> bool| {
-        decided.values().filter(|decision| wanted(decision)).count()
+    fault_tasks.shutdown().await;
+    let decided = std::mem::take(&mut state.lock().unwrap().decided);
+    let count = |predicate: fn(&TransactionDecision) -> bool| {
+        decided
+            .values()
+            .filter(|decision| predicate(decision))
+            .count()
     };
     let committed = count(TransactionDecision::is_committed);
-    let late = |decision: &TransactionDecision| {
+    let is_timed_out = |decision: &TransactionDecision| {
         matches!(
             decision,
             TransactionDecision::Aborted(AbortReason::TimedOut { .. })
         )
     };
-    let late = count(late);
-    println!("{committed} of {} committed, {late} late", decided.len());
+    let timed_out = count(is_timed_out);
+    println!(
+        "{committed} of {} committed, {timed_out} late",
+        decided.len()
+    );
     assert!(
         committed > scaled(2, 20),
         "{committed} committed; seed {seed}"

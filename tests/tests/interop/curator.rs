@@ -17,10 +17,12 @@ use zk_client::{Client, CreateMode};
 use zk_recipes::{Guard, InterProcessMutex};
 
 const LOCK: &str = "/interop/lock";
-const WITNESS: &str = "/witness";
+const HOLDER_MARKER: &str = "/witness";
 
 /// Runs `test` on both servers.
-pub(super) fn on_both<F: Future<Output = ()>>(test: impl Fn(&'static Curator, Target) -> F) {
+pub(super) fn on_both_servers<F: Future<Output = ()>>(
+    test: impl Fn(&'static Curator, Target) -> F,
+) {
     let curator = Curator::shared().unwrap();
     for kind in [Kind::Embedded, Kind::Apache] {
         let scratch = TempDir::new().unwrap();
@@ -44,9 +46,9 @@ pub(super) async fn client(target: &Target) -> Client {
         .unwrap()
 }
 
-async fn bear_witness(client: &Client) {
+async fn create_marker(client: &Client) {
     let created = client
-        .create(WITNESS, "")
+        .create(HOLDER_MARKER, "")
         .mode(CreateMode::Ephemeral)
         .send()
         .await;
@@ -55,23 +57,23 @@ async fn bear_witness(client: &Client) {
 
 /// Lets go of the witness first, then of the lock.
 async fn release(guard: Guard) {
-    guard.client().delete(WITNESS).await.unwrap();
+    guard.client().delete(HOLDER_MARKER).await.unwrap();
     guard.release().await.unwrap();
 }
 
 /// Takes the lock and creates the witness.
-async fn curator_acquires(curator: &CuratorClient) -> HeldNode {
+async fn curator_acquire(curator: &CuratorClient) -> HeldNode {
     let node = curator.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
-    curator.create(WITNESS).await;
+    curator.create(HOLDER_MARKER).await;
     node.expect("the lock in time")
 }
 
-async fn curator_releases(curator: &CuratorClient) {
-    curator.delete(WITNESS).await;
+async fn curator_release(curator: &CuratorClient) {
+    curator.delete(HOLDER_MARKER).await;
     curator.release(Recipe::Mutex, LOCK).await;
 }
 
-async fn until_queued(client: &Client, count: usize) {
+async fn wait_queued(client: &Client, count: usize) {
     eventually("a contender is in the queue", WAIT_TIMEOUT, async || {
         let children = client.get_children(LOCK).await.unwrap();
         (children.names.len() == count).then_some(())
@@ -81,26 +83,26 @@ async fn until_queued(client: &Client, count: usize) {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn the_queue_is_one_queue() {
-    on_both(async |curator, target| {
+fn mutex_is_granted_in_fifo_order_across_libraries() {
+    on_both_servers(async |curator, target| {
         let (ours, other) = (client(&target).await, client(&target).await);
         let first = Arc::new(curator.connect(target.addr()).await);
         let second = Arc::new(curator.connect(target.addr()).await);
-        let acquires = |curator: &Arc<CuratorClient>| {
+        let spawn_acquire = |curator: &Arc<CuratorClient>| {
             let curator = Arc::clone(curator);
-            tokio::spawn(async move { curator_acquires(&curator).await })
+            tokio::spawn(async move { curator_acquire(&curator).await })
         };
         let mutex = InterProcessMutex::new(&ours, LOCK).unwrap();
         let held = mutex.acquire().await.unwrap();
-        bear_witness(&ours).await;
+        create_marker(&ours).await;
 
-        let first_waits = acquires(&first);
-        until_queued(&ours, 2).await;
-        let mutex_of_other = InterProcessMutex::new(&other, LOCK).unwrap();
-        let other_waits = tokio::spawn(async move { mutex_of_other.acquire().await });
-        until_queued(&ours, 3).await;
-        let second_waits = acquires(&second);
-        until_queued(&ours, 4).await;
+        let first_waiter = spawn_acquire(&first);
+        wait_queued(&ours, 2).await;
+        let other_mutex = InterProcessMutex::new(&other, LOCK).unwrap();
+        let other_waiter = tokio::spawn(async move { other_mutex.acquire().await });
+        wait_queued(&ours, 3).await;
+        let second_waiter = spawn_acquire(&second);
+        wait_queued(&ours, 4).await;
 
         let queue: Vec<String> = participant_paths(&mutex)
             .await
@@ -109,52 +111,52 @@ fn the_queue_is_one_queue() {
             .collect();
         assert_eq!(queue[0], held.path().as_str());
         assert_eq!(queue.len(), 4);
-        assert!(!first_waits.is_finished() && !other_waits.is_finished());
+        assert!(!first_waiter.is_finished() && !other_waiter.is_finished());
 
         release(held).await;
-        assert_eq!(first_waits.await.unwrap().path, queue[1]);
-        assert!(!other_waits.is_finished() && !second_waits.is_finished());
+        assert_eq!(first_waiter.await.unwrap().path, queue[1]);
+        assert!(!other_waiter.is_finished() && !second_waiter.is_finished());
         // Curator sees what we see.
         let seen = first.participants(Recipe::Mutex, LOCK).await;
         assert_eq!(seen, queue[1..]);
-        curator_releases(&first).await;
+        curator_release(&first).await;
 
-        let guard = other_waits.await.unwrap().unwrap();
-        bear_witness(&other).await;
+        let guard = other_waiter.await.unwrap().unwrap();
+        create_marker(&other).await;
         assert_eq!(guard.path().as_str(), queue[2]);
-        assert!(!second_waits.is_finished());
+        assert!(!second_waiter.is_finished());
         release(guard).await;
-        assert_eq!(second_waits.await.unwrap().path, queue[3]);
+        assert_eq!(second_waiter.await.unwrap().path, queue[3]);
     });
 }
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn curator_waits_in_vain_and_leaves_nothing() {
-    on_both(async |curator, target| {
+fn curator_acquire_timeout_leaves_no_contender_node() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let mutex = InterProcessMutex::new(&ours, LOCK).unwrap();
         let guard = mutex.acquire().await.unwrap();
         let short = Duration::from_millis(200);
         assert_eq!(theirs.acquire(Recipe::Mutex, LOCK, short).await, None);
-        until_queued(&ours, 1).await;
+        wait_queued(&ours, 1).await;
         guard.release().await.unwrap();
         // Curator's mutex can be taken again by the thread that has it.
         let first = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         let again = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         assert!(first.is_some() && first == again);
         theirs.release(Recipe::Mutex, LOCK).await;
-        until_queued(&ours, 1).await;
+        wait_queued(&ours, 1).await;
         theirs.release(Recipe::Mutex, LOCK).await;
-        until_queued(&ours, 0).await;
+        wait_queued(&ours, 0).await;
     });
 }
 
 /// Nothing of ours but the server: its clients are Curator's.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn curators_recipes_exclude_each_other_on_either_server() {
+fn curator_recipes_are_mutually_exclusive_on_both_servers() {
     use Recipe::*;
     let pairs = [
         (Mutex, Mutex),
@@ -166,34 +168,34 @@ fn curators_recipes_exclude_each_other_on_either_server() {
         (LeaderLatch, LeaderLatch),
         (LeaderSelector, LeaderSelector),
     ];
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let one = curator.connect(target.addr()).await;
         let other = curator.connect(target.addr()).await;
-        for (number, (holds, waits)) in pairs.into_iter().enumerate() {
-            let path = match holds {
+        for (number, (held_recipe, wanted_recipe)) in pairs.into_iter().enumerate() {
+            let path = match held_recipe {
                 MultiLock => format!("/curator/{number}-a,/curator/{number}-b"),
                 _ => format!("/curator/{number}"),
             };
-            let held = one.acquire(holds, &path, WAIT_TIMEOUT).await;
-            let node = held.unwrap_or_else(|| panic!("{holds:?} is free"));
-            if !matches!(holds, SemaphoreMutex | MultiLock) {
-                let participants = one.participants(holds, &path).await;
-                let ours = match holds {
+            let held = one.acquire(held_recipe, &path, WAIT_TIMEOUT).await;
+            let node = held.unwrap_or_else(|| panic!("{held_recipe:?} is free"));
+            if !matches!(held_recipe, SemaphoreMutex | MultiLock) {
+                let participants = one.participants(held_recipe, &path).await;
+                let expected = match held_recipe {
                     LeaderLatch | LeaderSelector => one.name(),
                     _ => &node.path,
                 };
-                assert_eq!(participants, [ours], "{holds:?}");
+                assert_eq!(participants, [expected], "{held_recipe:?}");
             }
             let short = Duration::from_millis(200);
-            let refused = other.acquire(waits, &path, short).await;
-            assert_eq!(refused, None, "{waits:?} beside {holds:?}");
-            one.release(holds, &path).await;
-            let next = other.acquire(waits, &path, WAIT_TIMEOUT).await;
+            let blocked = other.acquire(wanted_recipe, &path, short).await;
+            assert_eq!(blocked, None, "{wanted_recipe:?} beside {held_recipe:?}");
+            one.release(held_recipe, &path).await;
+            let next = other.acquire(wanted_recipe, &path, WAIT_TIMEOUT).await;
             assert!(
                 next.is_some_and(|next| next.czxid > node.czxid),
-                "{waits:?}"
+                "{wanted_recipe:?}"
             );
-            other.release(waits, &path).await;
+            other.release(wanted_recipe, &path).await;
         }
     });
 }

@@ -5,14 +5,14 @@ use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use zk_recipes::CuratorCache;
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/cache";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_cache_sees_what_curator_writes() {
-    on_both(async |curator, target| {
+fn cache_observes_curator_writes() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let cache = CuratorCache::start(&ours, PATH).unwrap();
@@ -30,15 +30,18 @@ fn a_cache_sees_what_curator_writes() {
 
         theirs.set_count(&count, 8).await;
         theirs.release(member, PATH).await;
-        let told = reader
+        let events = reader
             .wait_for_nodes(&server_nodes(&ours, PATH).await)
             .await;
-        assert!(told.contains(&format!("= {count}")), "{told:?}");
-        assert!(told.contains(&format!("- {member_path}")), "{told:?}");
+        assert!(events.contains(&format!("= {count}")), "{events:?}");
+        assert!(events.contains(&format!("- {member_path}")), "{events:?}");
         theirs.delete(&count).await;
-        let truth = server_nodes(&ours, PATH).await;
-        assert_eq!(reader.wait_for_nodes(&truth).await, [format!("- {count}")]);
+        let expected = server_nodes(&ours, PATH).await;
+        assert_eq!(
+            reader.wait_for_nodes(&expected).await,
+            [format!("- {count}")]
+        );
         with_timeout(cache.sync()).await.unwrap();
-        assert_eq!(snapshot_nodes(&cache.snapshot()), truth);
+        assert_eq!(snapshot_nodes(&cache.snapshot()), expected);
     });
 }

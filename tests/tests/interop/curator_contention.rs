@@ -24,10 +24,10 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Revoker,
 };
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 /// What each contender wants, in the order in which they queue. Those with an even number are Curator's.
-const LINES: [[Recipe; 6]; 7] = [
+const LINEUPS: [[Recipe; 6]; 7] = [
     [Recipe::Mutex; 6],
     [
         Recipe::WriteLock,
@@ -45,7 +45,7 @@ const LINES: [[Recipe; 6]; 7] = [
 ];
 
 /// Where contenders for a recipe meet: for a multi-lock two paths, separated by a comma.
-fn place(recipe: Recipe) -> String {
+fn recipe_path(recipe: Recipe) -> String {
     match recipe {
         Recipe::ReadLock | Recipe::WriteLock => "/interop/read-write".to_owned(),
         Recipe::MultiLock => "/interop/first,/interop/second".to_owned(),
@@ -55,12 +55,12 @@ fn place(recipe: Recipe) -> String {
 }
 
 /// What one of ours holds.
-enum Ours {
+enum RustHold {
     Guard(Guard),
     Selector(SelectorTerm),
 }
 
-impl Ours {
+impl RustHold {
     fn token(&self) -> u64 {
         let token = match self {
             Self::Guard(guard) => guard.fencing_token(),
@@ -78,7 +78,7 @@ impl Ours {
 }
 
 /// Takes what a client of Curator takes that is told the same.
-async fn take(client: &Client, recipe: Recipe, path: &str) -> Result<Ours, Error> {
+async fn acquire_recipe(client: &Client, recipe: Recipe, path: &str) -> Result<RustHold, Error> {
     let read_write = || InterProcessReadWriteLock::new(client, path);
     let guard = match recipe {
         Recipe::Mutex => InterProcessMutex::new(client, path)?.acquire().await,
@@ -102,14 +102,14 @@ async fn take(client: &Client, recipe: Recipe, path: &str) -> Result<Ours, Error
         Recipe::LeaderLatch => LatchRecipe::on(client, path).acquire().await,
         Recipe::LeaderSelector => {
             let term = SelectorRecipe::on(client, path).acquire().await?;
-            return Ok(Ours::Selector(term));
+            return Ok(RustHold::Selector(term));
         }
         other => unreachable!("{other} is no lock"),
     };
-    guard.map(Ours::Guard)
+    guard.map(RustHold::Guard)
 }
 
-enum Side {
+enum ContenderClient {
     Curator(CuratorClient),
     Ours(Client),
 }
@@ -118,34 +118,34 @@ enum Side {
 struct Contender {
     /// The recipe, and a number.
     name: String,
-    side: Side,
+    client: ContenderClient,
     recipe: Recipe,
     path: String,
 }
 
 /// What it has, until it is let go.
 struct Held {
-    ours: Option<Ours>,
+    ours: Option<RustHold>,
     /// The zxid of the creation of its node.
     token: u64,
 }
 
 impl Contender {
     async fn acquire(&self) -> Held {
-        self.acquire_within(WAIT_TIMEOUT).await.expect("in time")
+        self.acquire_timeout(WAIT_TIMEOUT).await.expect("in time")
     }
 
     /// Curator is told the limit; our future is dropped.
-    async fn acquire_within(&self, limit: Duration) -> Option<Held> {
-        match &self.side {
-            Side::Curator(curator) => {
-                let node = curator.acquire(self.recipe, &self.path, limit).await?;
+    async fn acquire_timeout(&self, timeout: Duration) -> Option<Held> {
+        match &self.client {
+            ContenderClient::Curator(curator) => {
+                let node = curator.acquire(self.recipe, &self.path, timeout).await?;
                 let token = node.czxid.unsigned_abs();
                 Some(Held { ours: None, token })
             }
-            Side::Ours(client) => {
-                let acquire = take(client, self.recipe, &self.path);
-                let ours = tokio::time::timeout(limit, acquire).await.ok()?.unwrap();
+            ContenderClient::Ours(client) => {
+                let acquire = acquire_recipe(client, self.recipe, &self.path);
+                let ours = tokio::time::timeout(timeout, acquire).await.ok()?.unwrap();
                 Some(Held {
                     token: ours.token(),
                     ours: Some(ours),
@@ -155,39 +155,41 @@ impl Contender {
     }
 
     async fn release(&self, held: Held) {
-        match (&self.side, held.ours) {
-            (Side::Curator(curator), None) => curator.release(self.recipe, &self.path).await,
-            (Side::Ours(_), Some(ours)) => ours.release().await.unwrap(),
+        match (&self.client, held.ours) {
+            (ContenderClient::Curator(curator), None) => {
+                curator.release(self.recipe, &self.path).await
+            }
+            (ContenderClient::Ours(_), Some(ours)) => ours.release().await.unwrap(),
             _ => unreachable!("what the other side holds"),
         }
     }
 }
 
 /// Several of each side. Ours find the server at an address of their own.
-async fn contenders(
+async fn connect_contenders(
     curator: &'static Curator,
     target: &Target,
-    ours: SocketAddr,
-    line: [Recipe; 6],
+    our_addr: SocketAddr,
+    lineup: [Recipe; 6],
 ) -> Vec<Arc<Contender>> {
     let mut contenders = Vec::new();
-    for (number, recipe) in line.into_iter().enumerate() {
+    for (number, recipe) in lineup.into_iter().enumerate() {
         contenders.push(Arc::new(Contender {
             name: format!("{recipe} {number}"),
-            side: if number % 2 == 0 {
-                Side::Curator(curator.connect(target.addr()).await)
+            client: if number % 2 == 0 {
+                ContenderClient::Curator(curator.connect(target.addr()).await)
             } else {
-                Side::Ours(connect(ours, LONG_SESSION).await)
+                ContenderClient::Ours(connect(our_addr, LONG_SESSION).await)
             },
             recipe,
-            path: place(recipe),
+            path: recipe_path(recipe),
         }));
     }
     contenders
 }
 
 /// Whether the recipe lets one more in beside these. Their names begin with their recipes.
-fn may_join(holders: &[String], recipe: Recipe) -> bool {
+fn can_hold_with(holders: &[String], recipe: Recipe) -> bool {
     match recipe {
         Recipe::ReadLock => holders.iter().all(|holder| holder.starts_with("read")),
         Recipe::Semaphore(leases) => holders.len() < leases as usize,
@@ -197,50 +199,55 @@ fn may_join(holders: &[String], recipe: Recipe) -> bool {
 
 /// Has a node for each who holds, so the server tells who holds at the same time.
 #[derive(Clone)]
-struct Witness(Client);
+struct ExclusionChecker(Client);
 
-const WITNESS: &str = "/witness";
+const HOLDERS_PATH: &str = "/witness";
 
-impl Witness {
+impl ExclusionChecker {
     /// Notes one who holds from now on. Of two who hold together, at least the second finds the node of the other. The error names
     /// those who should not be there.
     async fn enter(&self, name: &str, recipe: Recipe) -> Result<(), Vec<String>> {
-        let node = self.0.create(format!("{WITNESS}/{name}"), "");
+        let node = self.0.create(format!("{HOLDERS_PATH}/{name}"), "");
         node.with_parents().await.unwrap();
-        let mut holders = self.0.get_children(WITNESS).await.unwrap().names;
+        let mut holders = self.0.get_children(HOLDERS_PATH).await.unwrap().names;
         holders.retain(|holder| holder != name);
-        may_join(&holders, recipe).then_some(()).ok_or(holders)
+        can_hold_with(&holders, recipe).then_some(()).ok_or(holders)
     }
 
     async fn leave(&self, name: &str) {
-        self.0.delete(format!("{WITNESS}/{name}")).await.unwrap();
+        self.0
+            .delete(format!("{HOLDERS_PATH}/{name}"))
+            .await
+            .unwrap();
     }
 }
 
 /// How many sessions hold or wait.
-async fn queued(client: &Client, path: &str) -> usize {
+async fn count_queued_sessions(client: &Client, path: &str) -> usize {
     let first = path.split(',').next().unwrap();
     let queues = Contenders::read(client, first).await.unwrap().by_recipe;
     let participants = queues.iter().flat_map(|(_, participants)| participants);
-    let sessions: BTreeSet<_> = participants.map(|one| one.session).collect();
+    let sessions: BTreeSet<_> = participants
+        .map(|participant| participant.session)
+        .collect();
     sessions.len()
 }
 
-async fn until_queued(client: &Client, path: &str, count: usize) {
-    let what = format!("{count} sessions at {path}");
-    eventually(&what, WAIT_TIMEOUT, async || {
-        (queued(client, path).await == count).then_some(())
+async fn wait_queued(client: &Client, path: &str, count: usize) {
+    let description = format!("{count} sessions at {path}");
+    eventually(&description, WAIT_TIMEOUT, async || {
+        (count_queued_sessions(client, path).await == count).then_some(())
     })
     .await;
 }
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn the_witness_sees_who_should_not_be_there() {
+fn exclusion_checker_detects_conflicting_holders() {
     use Recipe::*;
-    on_both(async |_, target| {
-        let witness = Witness(client(&target).await);
-        for (first, second, together) in [
+    on_both_servers(async |_, target| {
+        let checker = ExclusionChecker(client(&target).await);
+        for (first, second, compatible) in [
             (Mutex, Mutex, false),
             (WriteLock, ReadLock, false),
             (ReadLock, WriteLock, false),
@@ -249,11 +256,11 @@ fn the_witness_sees_who_should_not_be_there() {
             (Semaphore(2), Semaphore(2), true),
         ] {
             let names = [format!("{first} 1"), format!("{second} 2")];
-            assert_eq!(witness.enter(&names[0], first).await, Ok(()));
-            let entered = witness.enter(&names[1], second).await;
-            assert_eq!(entered.is_ok(), together, "{names:?}");
-            witness.leave(&names[0]).await;
-            witness.leave(&names[1]).await;
+            assert_eq!(checker.enter(&names[0], first).await, Ok(()));
+            let entered = checker.enter(&names[1], second).await;
+            assert_eq!(entered.is_ok(), compatible, "{names:?}");
+            checker.leave(&names[0]).await;
+            checker.leave(&names[1]).await;
         }
     });
 }
@@ -261,53 +268,53 @@ fn the_witness_sees_who_should_not_be_there() {
 /// The queue is known, and everybody gets in when it is his turn, and not before.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn each_gets_its_turn_in_order_of_arrival() {
+fn mixed_contenders_acquire_in_arrival_order() {
     const TURNS: usize = 30;
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let watcher = client(&target).await;
-        let witness = Witness(watcher.clone());
-        for line in LINES {
+        let checker = ExclusionChecker(watcher.clone());
+        for lineup in LINEUPS {
             let mut waiting = VecDeque::<(Arc<Contender>, JoinHandle<Held>)>::new();
             let mut holding = VecDeque::<(Arc<Contender>, Held)>::new();
-            let mut coming =
-                VecDeque::from(contenders(curator, &target, target.addr(), line).await);
-            let mut last = 0;
+            let mut arriving =
+                VecDeque::from(connect_contenders(curator, &target, target.addr(), lineup).await);
+            let mut last_token = 0;
             for _ in 0..TURNS {
                 // One after the other, so that the order of arrival is certain.
-                for contender in coming.drain(..) {
+                for contender in arriving.drain(..) {
                     let acquiring = tokio::spawn({
                         let contender = Arc::clone(&contender);
                         async move { contender.acquire().await }
                     });
-                    let there = waiting.len() + holding.len() + 1;
-                    until_queued(&watcher, &contender.path, there).await;
+                    let queue_len = waiting.len() + holding.len() + 1;
+                    wait_queued(&watcher, &contender.path, queue_len).await;
                     waiting.push_back((contender, acquiring));
                 }
                 while let Some((next, _)) = waiting.front() {
                     let holders = holding.iter().map(|(holder, _)| holder.name.clone());
-                    if !may_join(&holders.collect::<Vec<_>>(), next.recipe) {
+                    if !can_hold_with(&holders.collect::<Vec<_>>(), next.recipe) {
                         break;
                     }
                     let (next, acquiring) = waiting.pop_front().unwrap();
                     let held = with_timeout(acquiring).await.unwrap();
-                    witness.enter(&next.name, next.recipe).await.unwrap();
+                    checker.enter(&next.name, next.recipe).await.unwrap();
                     // A multi-lock has several nodes, and each side names another one.
                     if next.recipe != Recipe::MultiLock {
-                        assert!(held.token > last, "{}: the token grows", next.name);
+                        assert!(held.token > last_token, "{}: the token grows", next.name);
                     }
-                    last = held.token;
+                    last_token = held.token;
                     holding.push_back((next, held));
                 }
-                for (early, acquiring) in &waiting {
-                    assert!(!acquiring.is_finished(), "{} is early", early.name);
+                for (waiter, acquiring) in &waiting {
+                    assert!(!acquiring.is_finished(), "{} is early", waiter.name);
                 }
                 let (done, held) = holding.pop_front().unwrap();
-                witness.leave(&done.name).await;
+                checker.leave(&done.name).await;
                 done.release(held).await;
-                coming.push_back(done);
+                arriving.push_back(done);
             }
             for (holder, held) in holding {
-                witness.leave(&holder.name).await;
+                checker.leave(&holder.name).await;
                 holder.release(held).await;
             }
             for (next, acquiring) in waiting {
@@ -322,43 +329,43 @@ fn each_gets_its_turn_in_order_of_arrival() {
 /// and our sessions live on.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn nobody_holds_beside_those_whom_the_recipe_excludes() {
+fn mutual_exclusion_survives_timeouts_and_disconnects() {
     const ROUNDS: usize = 12;
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let proxy = Arc::new(Proxy::start(target.addr()).await.unwrap());
-        for line in LINES {
+        for lineup in LINEUPS {
             let grants = Arc::new(Mutex::new(Vec::new()));
             let mut running = Vec::new();
-            let contenders = contenders(curator, &target, proxy.addr(), line).await;
-            let cuts = tokio::spawn({
+            let contenders = connect_contenders(curator, &target, proxy.addr(), lineup).await;
+            let disconnects = tokio::spawn({
                 let proxy = Arc::clone(&proxy);
-                let mut random = fastrand::Rng::with_seed(testkit::seed());
+                let mut rng = fastrand::Rng::with_seed(testkit::seed());
                 async move {
                     loop {
-                        tokio::time::sleep(Duration::from_millis(random.u64(100..800))).await;
+                        tokio::time::sleep(Duration::from_millis(rng.u64(100..800))).await;
                         proxy.disconnect_all();
                     }
                 }
             });
             for contender in contenders {
-                let witness = Witness(client(&target).await);
+                let checker = ExclusionChecker(client(&target).await);
                 let grants = Arc::clone(&grants);
                 running.push(tokio::spawn(async move {
                     for round in 0..ROUNDS {
-                        let briefly = Duration::from_millis(5);
-                        let limit = if round % 3 == 1 {
-                            briefly
+                        let short_timeout = Duration::from_millis(5);
+                        let timeout = if round % 3 == 1 {
+                            short_timeout
                         } else {
                             WAIT_TIMEOUT
                         };
-                        let held = match contender.acquire_within(limit).await {
+                        let held = match contender.acquire_timeout(timeout).await {
                             Some(held) => held,
                             None => contender.acquire().await,
                         };
-                        let entered = witness.enter(&contender.name, contender.recipe).await;
-                        entered.unwrap_or_else(|beside| panic!("{} {beside:?}", contender.name));
+                        let entered = checker.enter(&contender.name, contender.recipe).await;
+                        entered.unwrap_or_else(|holders| panic!("{} {holders:?}", contender.name));
                         grants.lock().unwrap().push(held.token);
-                        witness.leave(&contender.name).await;
+                        checker.leave(&contender.name).await;
                         contender.release(held).await;
                     }
                 }));
@@ -366,17 +373,17 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
             for contender in running {
                 contender.await.unwrap();
             }
-            cuts.abort();
+            disconnects.abort();
             let grants = grants.lock().unwrap();
-            assert_eq!(grants.len(), line.len() * ROUNDS);
+            assert_eq!(grants.len(), lineup.len() * ROUNDS);
             if matches!(
-                line[0],
+                lineup[0],
                 Recipe::Mutex
                     | Recipe::SemaphoreMutex
                     | Recipe::LeaderLatch
                     | Recipe::LeaderSelector
             ) {
-                assert!(grants.is_sorted(), "{line:?}: {grants:?}");
+                assert!(grants.is_sorted(), "{lineup:?}: {grants:?}");
             }
         }
     });
@@ -385,30 +392,35 @@ fn nobody_holds_beside_those_whom_the_recipe_excludes() {
 /// Who waits asks the one in front to let go, who hears it and does; in both directions.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn each_lets_go_when_the_other_asks() {
+fn revocation_works_in_both_directions() {
     use Recipe::*;
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let mut theirs = curator.connect(target.addr()).await;
-        for (holds, waits) in [(Mutex, Mutex), (WriteLock, ReadLock), (ReadLock, WriteLock)] {
-            let path = place(holds);
-            theirs.make_revocable(holds, &path).await;
-            let node = theirs.acquire(holds, &path, WAIT_TIMEOUT).await.unwrap();
+        for (held_recipe, wanted_recipe) in
+            [(Mutex, Mutex), (WriteLock, ReadLock), (ReadLock, WriteLock)]
+        {
+            let path = recipe_path(held_recipe);
+            theirs.make_revocable(held_recipe, &path).await;
+            let node = theirs
+                .acquire(held_recipe, &path, WAIT_TIMEOUT)
+                .await
+                .unwrap();
             let waiting = tokio::spawn({
                 let (client, path) = (ours.clone(), path.clone());
-                async move { take(&client, waits, &path).await }
+                async move { acquire_recipe(&client, wanted_recipe, &path).await }
             });
-            until_queued(&ours, &path, 2).await;
+            wait_queued(&ours, &path, 2).await;
             Revoker::attempt_revoke(&ours, &*node.path).await.unwrap();
             theirs.wait_revocation_request().await;
             assert!(!waiting.is_finished());
-            theirs.release(holds, &path).await;
+            theirs.release(held_recipe, &path).await;
             let guard = with_timeout(waiting).await.unwrap().unwrap();
             guard.release().await.unwrap();
 
             let read_write = InterProcessReadWriteLock::builder(&ours, &path).revocable();
             let read_write = read_write.build().unwrap();
-            let guard = match holds {
+            let guard = match held_recipe {
                 Mutex => {
                     let mutex = InterProcessMutex::builder(&ours, &path).revocable();
                     mutex.build().unwrap().acquire().await
@@ -418,15 +430,18 @@ fn each_lets_go_when_the_other_asks() {
             };
             let guard = guard.unwrap();
             let mut revocations = guard.revocations();
-            let asks = curator.connect(target.addr()).await;
-            asks.attempt_revoke(guard.path().as_str()).await;
-            let lets_go = async {
+            let revoker = curator.connect(target.addr()).await;
+            revoker.attempt_revoke(guard.path().as_str()).await;
+            let release_on_request = async {
                 assert_eq!(with_timeout(revocations.next()).await, Some(()));
                 guard.release().await.unwrap();
             };
-            let (next, ()) = tokio::join!(theirs.acquire(waits, &path, WAIT_TIMEOUT), lets_go);
+            let (next, ()) = tokio::join!(
+                theirs.acquire(wanted_recipe, &path, WAIT_TIMEOUT),
+                release_on_request
+            );
             next.expect("let go");
-            theirs.release(waits, &path).await;
+            theirs.release(wanted_recipe, &path).await;
         }
     });
 }
@@ -434,14 +449,14 @@ fn each_lets_go_when_the_other_asks() {
 // --- Processes that are killed
 
 /// Names the variable that tells the child where the server is.
-const CHILD: &str = "ZK_TEST_VICTIM";
+const VICTIM_ADDR_ENV: &str = "ZK_TEST_VICTIM";
 /// How long the server keeps the session of a process that was killed. A loaded machine must not end it before.
-const KEPT: Duration = Duration::from_secs(10);
+const VICTIM_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a survivor waits: until all of them are in their queues, and the session has ended.
-const PATIENT: Duration = WAIT_TIMEOUT.saturating_mul(4);
+const SURVIVOR_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(4);
 
 /// What a victim holds, and what a survivor wants that has to wait for it.
-const KILLED: [(Recipe, Recipe); 8] = [
+const KILL_CASES: [(Recipe, Recipe); 8] = [
     (Recipe::Mutex, Recipe::Mutex),
     (Recipe::WriteLock, Recipe::ReadLock),
     (Recipe::ReadLock, Recipe::WriteLock),
@@ -452,30 +467,32 @@ const KILLED: [(Recipe, Recipe); 8] = [
     (Recipe::LeaderSelector, Recipe::LeaderSelector),
 ];
 
-/// A place of its own for each, below `by`.
-fn fatal_place(by: &str, recipe: Recipe) -> String {
-    let below = |name: String| format!("/killed/{by}/{name}");
+/// A place of its own for each, below `owner`.
+fn victim_path(owner: &str, recipe: Recipe) -> String {
+    let child_path = |name: String| format!("/killed/{owner}/{name}");
     match recipe {
         Recipe::MultiLock => ["first", "second"]
-            .map(|name| below(name.to_owned()))
+            .map(|name| child_path(name.to_owned()))
             .join(","),
-        other => below(other.to_string().replace(':', "-")),
+        other => child_path(other.to_string().replace(':', "-")),
     }
 }
 
 /// The body of the child process: holds every recipe with one session and waits for each with
 /// another, until it is killed.
-fn victim(addr: &str) {
+fn run_victim(addr: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let addr = addr.parse().expect("an address");
-        let holder = connect(addr, KEPT).await;
-        let second = connect(addr, KEPT).await;
-        for (recipe, _) in KILLED {
-            let path = fatal_place("ours", recipe);
-            std::mem::forget(take(&holder, recipe, &path).await.unwrap());
+        let holder = connect(addr, VICTIM_SESSION_TIMEOUT).await;
+        let second = connect(addr, VICTIM_SESSION_TIMEOUT).await;
+        for (recipe, _) in KILL_CASES {
+            let path = victim_path("ours", recipe);
+            std::mem::forget(acquire_recipe(&holder, recipe, &path).await.unwrap());
             let second = second.clone();
-            tokio::spawn(async move { std::mem::forget(take(&second, recipe, &path).await) });
+            tokio::spawn(
+                async move { std::mem::forget(acquire_recipe(&second, recipe, &path).await) },
+            );
         }
         // Until the other test is over, if nobody kills this process before.
         let until_closed = || std::io::stdin().read_to_end(&mut Vec::new());
@@ -485,11 +502,11 @@ fn victim(addr: &str) {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
-    if let Ok(addr) = std::env::var(CHILD) {
-        return victim(&addr);
+fn locks_of_killed_process_pass_to_other_library() {
+    if let Ok(addr) = std::env::var(VICTIM_ADDR_ENV) {
+        return run_victim(&addr);
     }
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let addr = target.addr();
         let watcher = client(&target).await;
 
@@ -500,53 +517,65 @@ fn what_a_killed_process_held_or_waited_for_goes_to_the_other_side() {
             "--exact",
             "--ignored",
         ]);
-        let killed = LineProcess::start("the victim", child.env(CHILD, addr.to_string())).unwrap();
+        let victim =
+            LineProcess::start("the victim", child.env(VICTIM_ADDR_ENV, addr.to_string())).unwrap();
         let mut waiting = Vec::new();
-        for (held, wanted) in KILLED {
-            let path = fatal_place("ours", held);
-            until_queued(&watcher, &path, 2).await;
+        for (held, wanted) in KILL_CASES {
+            let path = victim_path("ours", held);
+            wait_queued(&watcher, &path, 2).await;
             let survivor = curator.connect(addr).await;
-            let for_it = path.clone();
+            let survivor_path = path.clone();
             waiting.push(tokio::spawn(async move {
-                survivor.acquire(wanted, &for_it, PATIENT).await.is_some()
+                survivor
+                    .acquire(wanted, &survivor_path, SURVIVOR_TIMEOUT)
+                    .await
+                    .is_some()
             }));
-            until_queued(&watcher, &path, 3).await;
+            wait_queued(&watcher, &path, 3).await;
         }
         assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
         // With SIGKILL.
-        drop(killed);
+        drop(victim);
         for waiting in waiting {
             assert!(with_timeout(waiting).await.unwrap());
         }
 
         // Curator's process is killed, and ours waits.
-        let killed = blocking(Curator::start_dedicated).await.unwrap();
-        let holder = killed.connect_with_timeout(addr, KEPT).await;
-        let mut behind = Vec::new();
+        let victim = blocking(Curator::start_dedicated).await.unwrap();
+        let holder = victim
+            .connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT)
+            .await;
+        let mut victim_waiters = Vec::new();
         let mut waiting = Vec::new();
-        for (held, wanted) in KILLED {
-            let path = fatal_place("curators", held);
+        for (held, wanted) in KILL_CASES {
+            let path = victim_path("curators", held);
             holder.acquire(held, &path, WAIT_TIMEOUT).await.unwrap();
-            let second = Arc::new(killed.connect_with_timeout(addr, KEPT).await);
+            let second = Arc::new(
+                victim
+                    .connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT)
+                    .await,
+            );
             let acquiring = tokio::spawn({
                 let (second, path) = (Arc::clone(&second), path.clone());
-                async move { second.acquire(held, &path, PATIENT).await }
+                async move { second.acquire(held, &path, SURVIVOR_TIMEOUT).await }
             });
             // Without the client, its session would end.
-            behind.push((second, acquiring));
-            until_queued(&watcher, &path, 2).await;
+            victim_waiters.push((second, acquiring));
+            wait_queued(&watcher, &path, 2).await;
             let survivor = client(&target).await;
-            let for_it = path.clone();
+            let survivor_path = path.clone();
             waiting.push(tokio::spawn(async move {
-                take(&survivor, wanted, &for_it).await.is_ok()
+                acquire_recipe(&survivor, wanted, &survivor_path)
+                    .await
+                    .is_ok()
             }));
-            until_queued(&watcher, &path, 3).await;
+            wait_queued(&watcher, &path, 3).await;
         }
         assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
-        for (_, acquiring) in &behind {
+        for (_, acquiring) in &victim_waiters {
             acquiring.abort();
         }
-        killed.kill();
+        victim.kill();
         for waiting in waiting {
             assert!(with_timeout(waiting).await.unwrap());
         }

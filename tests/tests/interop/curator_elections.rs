@@ -10,18 +10,18 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::Client;
 use zk_recipes::LeaderSelector;
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const SELECTORS: &str = "/interop/elections/selectors";
 
-async fn kill_ours(addr: SocketAddr, client: &Client) {
+async fn kill_our_session(addr: SocketAddr, client: &Client) {
     let (session, password) = client.session_credentials().unwrap();
     let killed = blocking(move || kill_session(addr, session, password.as_bytes()));
     killed.await.unwrap();
 }
 
 /// Returns when there is another session, and Curator knows it: a selector that is started before gives up.
-async fn kill_theirs(addr: SocketAddr, curator: &CuratorClient) {
+async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
     let (session, password) = curator.session().await;
     let killed = blocking(move || kill_session(addr, session, &password));
     killed.await.unwrap();
@@ -31,15 +31,15 @@ async fn kill_theirs(addr: SocketAddr, curator: &CuratorClient) {
 /// A selector whose session ends while it works gives way to the other side.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn selectors_take_over_from_one_whose_session_ended() {
-    on_both(async |curator, target| {
+fn selector_takes_over_when_leader_session_expires() {
+    on_both_servers(async |curator, target| {
         let addr = target.addr();
-        let elects = Recipe::LeaderSelector;
+        let recipe = Recipe::LeaderSelector;
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(addr).await);
         let selector = LeaderSelector::builder(&ours, SELECTORS).id("ours");
         let selector = selector.build().unwrap();
-        let until_participants = async |count: usize| {
+        let wait_participants = async |count: usize| {
             eventually("both in the queue", WAIT_TIMEOUT, async || {
                 (selector.participants().await.unwrap().len() == count).then_some(())
             })
@@ -47,44 +47,44 @@ fn selectors_take_over_from_one_whose_session_ended() {
         };
         for _ in 0..3 {
             // Ours works, and Curator's waits.
-            let (sender, begins) = tokio::sync::oneshot::channel();
+            let (sender, term_started) = tokio::sync::oneshot::channel();
             let mut sender = Some(sender);
             let working = selector.run(|term| {
-                let told = sender.take().expect("one term").send(term);
+                let sent = sender.take().expect("one term").send(term);
                 async move {
-                    told.expect("somebody waits");
+                    sent.expect("somebody waits");
                     std::future::pending::<Result<(), ()>>().await
                 }
             });
-            let ends = async {
-                let term = with_timeout(begins).await.unwrap();
+            let expire_leader = async {
+                let term = with_timeout(term_started).await.unwrap();
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
-                    async move { theirs.acquire(elects, SELECTORS, WAIT_TIMEOUT).await }
+                    async move { theirs.acquire(recipe, SELECTORS, WAIT_TIMEOUT).await }
                 });
-                until_participants(2).await;
+                wait_participants(2).await;
                 assert!(term.is_held() && !waiting.is_finished());
-                kill_ours(addr, &ours).await;
+                kill_our_session(addr, &ours).await;
                 (
                     term.fencing_token().get(),
                     with_timeout(waiting).await.unwrap(),
                 )
             };
-            let (worked, (token, node)) = tokio::join!(with_timeout(working), ends);
-            assert!(worked.unwrap_err().is_lost());
+            let (result, (token, node)) = tokio::join!(with_timeout(working), expire_leader);
+            assert!(result.unwrap_err().is_lost());
             let node = node.expect("Curator leads");
             assert!(node.czxid.unsigned_abs() > token);
             // Curator's works, and ours waits.
             let next = selector.run(async |term| Ok::<_, ()>(term.fencing_token().get()));
-            let ends = async {
-                until_participants(2).await;
-                assert!(theirs.has_leadership(elects, SELECTORS).await);
-                kill_theirs(addr, &theirs).await;
+            let expire_leader = async {
+                wait_participants(2).await;
+                assert!(theirs.has_leadership(recipe, SELECTORS).await);
+                kill_curator_session(addr, &theirs).await;
             };
-            let (next, ()) = tokio::join!(with_timeout(next), ends);
+            let (next, ()) = tokio::join!(with_timeout(next), expire_leader);
             assert!(next.unwrap().unwrap() > node.czxid.unsigned_abs());
-            theirs.release(elects, SELECTORS).await;
-            until_participants(0).await;
+            theirs.release(recipe, SELECTORS).await;
+            wait_participants(0).await;
         }
     });
 }

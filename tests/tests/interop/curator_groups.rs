@@ -10,14 +10,14 @@ use tokio::task::JoinSet;
 use zk_client::OpCode;
 use zk_recipes::{DistributedDoubleBarrier, GroupMember};
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/group";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_group_has_members_of_both() {
-    on_both(async |curator, target| {
+fn group_lists_members_from_both_libraries() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let member = Recipe::GroupMember;
@@ -45,8 +45,8 @@ fn a_group_has_members_of_both() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn members_of_both_enter_and_leave_a_double_barrier_together() {
-    on_both(async |curator, target| {
+fn mixed_members_enter_and_leave_double_barrier_together() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let [one, two] = [
             curator.connect(target.addr()).await,
@@ -79,24 +79,24 @@ fn members_of_both_enter_and_leave_a_double_barrier_together() {
 /// all have left: else that member can wait for ever, as in the next test.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn members_that_give_up_hold_up_nobody() {
-    on_both(async |curator, target| {
+fn enter_timeouts_do_not_block_other_barrier_members() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 3).unwrap();
-        let mut random = fastrand::Rng::with_seed(testkit::seed());
+        let mut rng = fastrand::Rng::with_seed(testkit::seed());
         for round in 0..15 {
             let java = curator.connect(target.addr()).await;
-            let delay = Duration::from_millis(random.u64(..15));
+            let delay = Duration::from_millis(rng.u64(..15));
             let recipe = Recipe::DoubleBarrier(3);
-            let hasty = async {
+            let impatient = async {
                 loop {
-                    let limit = Duration::from_millis(random.u64(..8));
-                    if let Some(inside) = barrier.enter_timeout(limit).await.unwrap() {
-                        break inside;
+                    let timeout = Duration::from_millis(rng.u64(..8));
+                    if let Some(guard) = barrier.enter_timeout(timeout).await.unwrap() {
+                        break guard;
                     }
                 }
             };
-            let later = async {
+            let delayed = async {
                 tokio::time::sleep(delay).await;
                 barrier.enter().await.unwrap()
             };
@@ -104,15 +104,15 @@ fn members_that_give_up_hold_up_nobody() {
                 tokio::join!(
                     java.acquire(recipe, PATH, WAIT_TIMEOUT),
                     barrier.enter(),
-                    later,
-                    hasty
+                    delayed,
+                    impatient
                 )
             };
             let (entered, first, second, third) = with_timeout(entering).await;
             assert!(entered.is_some(), "round {round}");
             let mut leaving = JoinSet::new();
-            for inside in [first.unwrap(), second, third] {
-                leaving.spawn(async move { inside.leave().await.unwrap() });
+            for guard in [first.unwrap(), second, third] {
+                leaving.spawn(async move { guard.leave().await.unwrap() });
             }
             java.release(recipe, PATH).await;
             with_timeout(leaving.join_all()).await;
@@ -125,9 +125,9 @@ fn members_that_give_up_hold_up_nobody() {
 /// waits for ever, whatever its limit. Ours do not have to wait for it.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn ours_leave_in_time_beside_a_member_that_does_not() {
-    on_both(async |_, target| {
-        const LIMIT: Duration = Duration::from_millis(200);
+fn leave_timeout_returns_when_curator_member_hangs() {
+    on_both_servers(async |_, target| {
+        const BARRIER_TIMEOUT: Duration = Duration::from_millis(200);
         let ours = client(&target).await;
         let proxy = Proxy::start(target.addr()).await.unwrap();
         // Its thread is lost, and so the process is one of its own.
@@ -139,17 +139,20 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
         proxy.stall_at_request(&creates);
         let waiting = tokio::spawn({
             let java = Arc::clone(&java);
-            async move { java.acquire(Recipe::DoubleBarrier(4), PATH, LIMIT).await }
+            async move {
+                java.acquire(Recipe::DoubleBarrier(4), PATH, BARRIER_TIMEOUT)
+                    .await
+            }
         });
-        let sent = async |wanted: &[OpCode]| {
+        let wait_sent = async |opcodes: &[OpCode]| {
             eventually("a request", WAIT_TIMEOUT, async || {
                 let requests = proxy.requests();
-                let found = requests.iter().any(|op| wanted.contains(op));
+                let found = requests.iter().any(|op| opcodes.contains(op));
                 found.then_some(())
             })
             .await;
         };
-        sent(&creates).await;
+        wait_sent(&creates).await;
         let (first, second, third, fourth) = with_timeout(async {
             tokio::join!(
                 barrier.enter(),
@@ -160,21 +163,21 @@ fn ours_leave_in_time_beside_a_member_that_does_not() {
         })
         .await;
         drop((second, third, fourth));
-        let left = async |count| {
+        let wait_children = async |count| {
             eventually("some have left", WAIT_TIMEOUT, async || {
                 let children = ours.get_children(PATH).await.unwrap();
                 (children.names.len() == count).then_some(())
             })
             .await;
         };
-        left(2).await;
+        wait_children(2).await;
         // It knows that the barrier was complete, and will wait for that without a limit.
         java.wait_wakeups(1).await;
         proxy.heal();
-        left(3).await;
-        sent(&[OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2]).await;
+        wait_children(3).await;
+        wait_sent(&[OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2]).await;
         assert!(
-            !with_timeout(first.unwrap().leave_timeout(LIMIT * 5))
+            !with_timeout(first.unwrap().leave_timeout(BARRIER_TIMEOUT * 5))
                 .await
                 .unwrap()
         );

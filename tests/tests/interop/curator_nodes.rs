@@ -8,28 +8,28 @@ use testkit::raw::kill_session;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable, with_timeout};
 use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 /// Long enough to find out that a barrier is set.
-const BRIEFLY: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Both want the same node. It is there for as long as one of them does, and they do not replace each other's for ever.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_node_that_both_keep_is_there_until_both_have_left() {
+fn shared_persistent_node_exists_until_both_libraries_close() {
     const PATH: &str = "/interop/nodes/one";
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let (ours, watcher) = (client(&target).await, client(&target).await);
         let theirs = curator.connect(target.addr()).await;
-        let kept = Recipe::PersistentNode;
-        let created = async || {
+        let recipe = Recipe::PersistentNode;
+        let czxid = async || {
             let node = watcher.exists(PATH).await.unwrap();
             node.map(|stat| stat.czxid)
         };
         // Both have seen it, and neither makes another one.
-        let rests = async || {
-            eventually("a node", WAIT_TIMEOUT, created).await;
-            let node = wait_stable("the node", created).await;
+        let wait_node_stable = async || {
+            eventually("a node", WAIT_TIMEOUT, czxid).await;
+            let node = wait_stable("the node", czxid).await;
             node.expect("one of them keeps it");
         };
         for ours_first in [false, true] {
@@ -41,24 +41,24 @@ fn a_node_that_both_keep_is_there_until_both_have_left() {
                 };
                 let node = if ours_first {
                     let node = start().await;
-                    theirs.acquire(kept, PATH, WAIT_TIMEOUT).await.unwrap();
+                    theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap();
                     node
                 } else {
-                    theirs.acquire(kept, PATH, WAIT_TIMEOUT).await.unwrap();
+                    theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap();
                     start().await
                 };
-                rests().await;
+                wait_node_stable().await;
                 if ours_leaves_first {
                     with_timeout(node.close()).await.unwrap();
-                    rests().await;
-                    theirs.release(kept, PATH).await;
+                    wait_node_stable().await;
+                    theirs.release(recipe, PATH).await;
                 } else {
-                    theirs.release(kept, PATH).await;
-                    rests().await;
+                    theirs.release(recipe, PATH).await;
+                    wait_node_stable().await;
                     with_timeout(node.close()).await.unwrap();
                 }
                 eventually("it is gone", WAIT_TIMEOUT, async || {
-                    created().await.is_none().then_some(())
+                    czxid().await.is_none().then_some(())
                 })
                 .await;
             }
@@ -69,53 +69,53 @@ fn a_node_that_both_keep_is_there_until_both_have_left() {
 /// Curator makes a container, and we a node with a time to live of its own; both write the same child.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_node_with_a_time_to_live_is_kept_by_either() {
+fn ttl_node_is_kept_alive_by_either_library() {
     const PATH: &str = "/interop/nodes/timed";
-    const TTL: u32 = 400;
-    on_both(async |curator, target| {
+    const TTL_MS: u32 = 400;
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
-        let ttl = Duration::from_millis(TTL.into());
+        let ttl = Duration::from_millis(TTL_MS.into());
         for ours_first in [false, true] {
             let path = format!("{PATH}-{ours_first}");
-            let kept = Recipe::PersistentTtlNode(TTL);
+            let recipe = Recipe::PersistentTtlNode(TTL_MS);
             if !ours_first {
-                theirs.acquire(kept, &path, WAIT_TIMEOUT).await.unwrap();
+                theirs.acquire(recipe, &path, WAIT_TIMEOUT).await.unwrap();
             }
             let node = PersistentTtlNode::start(&ours, &path, "ours", ttl).unwrap();
             with_timeout(node.wait_created()).await.unwrap();
             if ours_first {
-                theirs.acquire(kept, &path, WAIT_TIMEOUT).await.unwrap();
+                theirs.acquire(recipe, &path, WAIT_TIMEOUT).await.unwrap();
             }
-            let touched = async |more: i32| {
+            let wait_touches = async |count: i32| {
                 let touch = format!("{path}/touch");
                 let before = ours.exists(&touch).await.unwrap();
                 let before = before.map_or(0, |stat| stat.version);
                 eventually("it is touched", WAIT_TIMEOUT, async || {
                     let now = ours.exists(&touch).await.unwrap()?;
-                    (now.version >= before + more).then_some(())
+                    (now.version >= before + count).then_some(())
                 })
                 .await;
             };
-            touched(4).await;
+            wait_touches(4).await;
             drop(node);
-            touched(2).await;
-            theirs.release(kept, &path).await;
+            wait_touches(2).await;
+            theirs.release(recipe, &path).await;
         }
     });
 }
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_barrier_that_one_sets_holds_up_the_other() {
+fn barrier_set_by_one_library_blocks_the_other() {
     const PATH: &str = "/interop/barrier";
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(target.addr()).await);
         let barrier = DistributedBarrier::new(&ours, PATH).unwrap();
         for _ in 0..3 {
             barrier.set().await.unwrap();
-            assert!(!theirs.wait_on_barrier(PATH, BRIEFLY).await);
+            assert!(!theirs.wait_on_barrier(PATH, SHORT_TIMEOUT).await);
             let waiting = tokio::spawn({
                 let theirs = Arc::clone(&theirs);
                 async move { theirs.wait_on_barrier(PATH, WAIT_TIMEOUT).await }
@@ -127,7 +127,11 @@ fn a_barrier_that_one_sets_holds_up_the_other() {
                 .acquire(Recipe::Barrier, PATH, WAIT_TIMEOUT)
                 .await
                 .unwrap();
-            assert!(!with_timeout(barrier.wait_timeout(BRIEFLY)).await.unwrap());
+            assert!(
+                !with_timeout(barrier.wait_timeout(SHORT_TIMEOUT))
+                    .await
+                    .unwrap()
+            );
             let (opened, ()) = tokio::join!(
                 with_timeout(barrier.wait()),
                 theirs.release(Recipe::Barrier, PATH)
@@ -140,9 +144,9 @@ fn a_barrier_that_one_sets_holds_up_the_other() {
 /// A member of Curator whose session ends comes back by itself, with its next session.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_member_of_curator_comes_back_after_its_session() {
+fn curator_group_member_rejoins_after_session_expiry() {
     const PATH: &str = "/interop/nodes/group";
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let addr = target.addr();
         let ours = client(&target).await;
         let theirs = curator.connect(addr).await;
@@ -151,11 +155,14 @@ fn a_member_of_curator_comes_back_after_its_session() {
             .acquire(Recipe::GroupMember, PATH, WAIT_TIMEOUT)
             .await
             .unwrap();
-        let mut until = async |session| {
+        let mut wait_member = async |session| {
             let member = async {
                 loop {
                     let members = changes.next().await.unwrap().unwrap().members;
-                    if let Some(member) = members.first().filter(|one| one.session == session) {
+                    if let Some(member) = members
+                        .first()
+                        .filter(|candidate| candidate.session == session)
+                    {
                         return member.id.clone();
                     }
                 }
@@ -163,7 +170,7 @@ fn a_member_of_curator_comes_back_after_its_session() {
             assert_eq!(with_timeout(member).await, theirs.name());
         };
         let (session, password) = theirs.session().await;
-        until(session).await;
+        wait_member(session).await;
         let killed = blocking(move || kill_session(addr, session, &password));
         killed.await.unwrap();
         let next = eventually("the next session", WAIT_TIMEOUT, async || {
@@ -171,7 +178,7 @@ fn a_member_of_curator_comes_back_after_its_session() {
             (next != session && next.0 != 0).then_some(next)
         })
         .await;
-        until(next).await;
+        wait_member(next).await;
         theirs.release(Recipe::GroupMember, PATH).await;
     });
 }

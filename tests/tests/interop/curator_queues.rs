@@ -13,26 +13,26 @@ use zk_recipes::{
     DistributedQueue, QueueConsumer, SimpleDistributedQueue,
 };
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/queue";
 const LOCKS: &str = "/interop/queue-locks";
 /// A time that has come, in milliseconds since 1970.
-const DUE: u64 = 1_700_000_000_123;
+const DUE_MS: u64 = 1_700_000_000_123;
 
 async fn next(consumer: &mut QueueConsumer) -> Delivery {
     with_timeout(consumer.next()).await.unwrap().unwrap()
 }
 
 /// The names of all nodes without their numbers, and their bytes, in the order of their making.
-async fn nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
+async fn item_nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
     let mut names = client.get_children(PATH).await.unwrap().names;
     names.sort_by_key(|name| name[name.len() - 10..].to_owned());
     let mut nodes = Vec::new();
     for name in names {
         let node = client.get_data(format!("{PATH}/{name}")).await.unwrap();
-        let front = name[..name.len() - 10].to_owned();
-        nodes.push((front, node.data.to_vec()));
+        let prefix = name[..name.len() - 10].to_owned();
+        nodes.push((prefix, node.data.to_vec()));
     }
     nodes
 }
@@ -40,19 +40,19 @@ async fn nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
 /// Both put the same item, and find the other's as their own: in name, in bytes, and when they take it.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn items_of_both_are_the_same() {
-    on_both(async |curator, target| {
+fn queue_item_format_matches_curator() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
-        let due = SystemTime::UNIX_EPOCH + Duration::from_millis(DUE);
+        let due = SystemTime::UNIX_EPOCH + Duration::from_millis(DUE_MS);
         let plain = DistributedQueue::new(&ours, PATH).unwrap();
-        let urgent = DistributedPriorityQueue::new(&ours, PATH).unwrap();
-        let later = DistributedDelayQueue::new(&ours, PATH).unwrap();
-        let named = DistributedIdQueue::new(&ours, PATH).unwrap();
+        let priority_queue = DistributedPriorityQueue::new(&ours, PATH).unwrap();
+        let delay_queue = DistributedDelayQueue::new(&ours, PATH).unwrap();
+        let id_queue = DistributedIdQueue::new(&ours, PATH).unwrap();
         for queue in [
             Queue::Plain,
             Queue::Priority(100),
             Queue::Priority(-1),
-            Queue::Delay(DUE),
+            Queue::Delay(DUE_MS),
             Queue::Id("job/1"),
         ] {
             println!("{queue:?}");
@@ -60,27 +60,27 @@ fn items_of_both_are_the_same() {
             theirs.put(queue, PATH, &["item"]).await;
             let mut consumer = match queue {
                 Queue::Priority(priority) => {
-                    with_timeout(urgent.put("item", priority).send())
+                    with_timeout(priority_queue.put("item", priority).send())
                         .await
                         .unwrap();
-                    urgent.consume()
+                    priority_queue.consume()
                 }
                 Queue::Delay(_) => {
-                    with_timeout(later.put_at("item", due).send())
+                    with_timeout(delay_queue.put_at("item", due).send())
                         .await
                         .unwrap();
-                    later.consume()
+                    delay_queue.consume()
                 }
                 Queue::Id(id) => {
-                    with_timeout(named.put("item", id).send()).await.unwrap();
-                    named.consume()
+                    with_timeout(id_queue.put("item", id).send()).await.unwrap();
+                    id_queue.consume()
                 }
                 Queue::Plain | Queue::Simple => {
                     with_timeout(plain.put("item").send()).await.unwrap();
                     plain.consume()
                 }
             };
-            let both = nodes(&ours).await;
+            let both = item_nodes(&ours).await;
             assert_eq!(both.len(), 2);
             assert_eq!(both[0], both[1]);
             let items = [next(&mut consumer).await, next(&mut consumer).await];
@@ -112,8 +112,8 @@ fn items_of_both_are_the_same() {
 /// Java's `putMulti` has several items in one node, each of which is acknowledged by itself. What is left of them is one that Curator reads.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn several_items_in_a_node_are_taken_one_by_one() {
-    on_both(async |curator, target| {
+fn put_multi_items_are_acknowledged_individually() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         theirs.put(Queue::Plain, PATH, &["x", "y", "z"]).await;
@@ -147,9 +147,9 @@ fn several_items_in_a_node_are_taken_one_by_one() {
 /// Both consume one queue with one lock path: each item is worked on once.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn consumers_of_both_share_a_queue() {
+fn mixed_consumers_receive_each_item_once() {
     const ITEMS: usize = 300;
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let queue = DistributedQueue::new(&ours, PATH).unwrap();
         let [one, two] = [
@@ -158,18 +158,18 @@ fn consumers_of_both_share_a_queue() {
         ];
         let mut first = one.consume(Queue::Plain, PATH, LOCKS).await;
         let mut second = two.consume(Queue::Plain, PATH, LOCKS).await;
-        let (told, mut taken) = mpsc::unbounded_channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         let other = client(&target).await;
         for client in [&ours, &other] {
             let mut consumer = DistributedQueue::new(client, PATH).unwrap().consume();
-            let told = told.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
                 while let Some(item) = consumer.next().await {
                     let item = item.unwrap();
                     let text = item_text(&item);
                     item.ack().await.unwrap();
                     // The test may be over.
-                    let _ = told.send(text);
+                    let _ = sender.send(text);
                 }
             });
         }
@@ -178,11 +178,11 @@ fn consumers_of_both_share_a_queue() {
                 .await
                 .unwrap();
         }
-        let (mut seen, mut here) = (BTreeSet::new(), 0);
+        let (mut seen, mut our_count) = (BTreeSet::new(), 0);
         while seen.len() < ITEMS {
             let item = tokio::select! {
-                item = taken.recv() => {
-                    here += 1;
+                item = receiver.recv() => {
+                    our_count += 1;
                     item.unwrap()
                 }
                 item = first.next() => item,
@@ -194,25 +194,25 @@ fn consumers_of_both_share_a_queue() {
             queue.is_empty().await.unwrap().then_some(())
         })
         .await;
-        println!("{here} here, {} there", ITEMS - here);
-        let again = first
+        println!("{our_count} here, {} there", ITEMS - our_count);
+        let duplicate = first
             .try_next()
             .or_else(|| second.try_next())
-            .or_else(|| taken.try_recv().ok());
-        assert_eq!(again, None, "twice");
+            .or_else(|| receiver.try_recv().ok());
+        assert_eq!(duplicate, None, "twice");
     });
 }
 
 /// Curator puts an item back whose work has failed, without its priority or time, and with its id.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn items_that_curator_puts_back_are_taken() {
-    on_both(async |curator, target| {
+fn items_requeued_by_curator_can_be_consumed() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         for queue in [
             Queue::Plain,
             Queue::Priority(7),
-            Queue::Delay(DUE),
+            Queue::Delay(DUE_MS),
             Queue::Id("7"),
         ] {
             println!("{queue:?}");
@@ -248,8 +248,8 @@ fn items_that_curator_puts_back_are_taken() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn each_removes_the_items_of_the_other() {
-    on_both(async |curator, target| {
+fn id_queue_remove_works_across_libraries() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let queue = DistributedIdQueue::new(&ours, PATH).unwrap();
@@ -271,8 +271,8 @@ fn each_removes_the_items_of_the_other() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_simple_queue_has_items_of_both() {
-    on_both(async |curator, target| {
+fn simple_queue_is_fifo_across_libraries() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let queue = SimpleDistributedQueue::new(&ours, PATH).unwrap();
@@ -280,8 +280,12 @@ fn a_simple_queue_has_items_of_both() {
         with_timeout(queue.put("2").send()).await.unwrap();
         theirs.put(Queue::Simple, PATH, &["3"]).await;
         with_timeout(queue.put("4").send()).await.unwrap();
-        let fronts: BTreeSet<_> = nodes(&ours).await.into_iter().map(|node| node.0).collect();
-        assert_eq!(fronts, BTreeSet::from(["qn-".to_owned()]));
+        let prefixes: BTreeSet<_> = item_nodes(&ours)
+            .await
+            .into_iter()
+            .map(|node| node.0)
+            .collect();
+        assert_eq!(prefixes, BTreeSet::from(["qn-".to_owned()]));
         assert_eq!(with_timeout(queue.take()).await.unwrap(), "1");
         assert_eq!(theirs.take(PATH, WAIT_TIMEOUT).await.as_deref(), Some("2"));
         assert_eq!(with_timeout(queue.take()).await.unwrap(), "3");

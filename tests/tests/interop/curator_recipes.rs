@@ -11,16 +11,16 @@ use zk_recipes::{
     LeaderSelector, SharedCount,
 };
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/recipes";
 /// Long enough to find out that somebody else holds.
-const BRIEFLY: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn readers_and_writers_of_both_wait_for_each_other() {
-    on_both(async |curator, target| {
+fn read_write_lock_excludes_across_libraries() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let lock = InterProcessReadWriteLock::new(&ours, PATH).unwrap();
         let theirs = curator.connect(target.addr()).await;
@@ -30,7 +30,7 @@ fn readers_and_writers_of_both_wait_for_each_other() {
         let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
         assert!(lock.write_lock().try_acquire().await.unwrap().is_none());
         theirs.release(read, PATH).await;
-        assert_eq!(theirs.acquire(write, PATH, BRIEFLY).await, None);
+        assert_eq!(theirs.acquire(write, PATH, SHORT_TIMEOUT).await, None);
         reader.release().await.unwrap();
         theirs.acquire(write, PATH, WAIT_TIMEOUT).await.unwrap();
         assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
@@ -38,19 +38,19 @@ fn readers_and_writers_of_both_wait_for_each_other() {
 
         // Our writer goes on as a reader, and Curator's writer, which is in the queue by then, goes on waiting.
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
-        let mut acquires = std::pin::pin!(theirs.acquire(write, PATH, WAIT_TIMEOUT));
-        let waits = eventually("Curator waits", WAIT_TIMEOUT, async || {
+        let mut curator_acquire = std::pin::pin!(theirs.acquire(write, PATH, WAIT_TIMEOUT));
+        let curator_queued = eventually("Curator waits", WAIT_TIMEOUT, async || {
             (lock.write_lock().participants().await.unwrap().len() == 2).then_some(())
         });
         tokio::select! {
-            _ = &mut acquires => panic!("Curator writes beside our writer"),
-            () = waits => {}
+            _ = &mut curator_acquire => panic!("Curator writes beside our writer"),
+            () = curator_queued => {}
         }
         let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
-        let waited = tokio::time::timeout(BRIEFLY, &mut acquires).await;
+        let waited = tokio::time::timeout(SHORT_TIMEOUT, &mut curator_acquire).await;
         assert!(waited.is_err(), "Curator writes beside our reader");
         reader.release().await.unwrap();
-        acquires.await.unwrap();
+        curator_acquire.await.unwrap();
         theirs.release(write, PATH).await;
 
         // Curator's reader comes in beside one of ours that was a writer.
@@ -64,8 +64,8 @@ fn readers_and_writers_of_both_wait_for_each_other() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn leases_of_both_are_counted_together() {
-    on_both(async |curator, target| {
+fn semaphore_counts_leases_from_both_libraries() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, 2).unwrap();
         let theirs = curator.connect(target.addr()).await;
@@ -73,7 +73,7 @@ fn leases_of_both_are_counted_together() {
         theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
         let lease = with_timeout(semaphore.acquire()).await.unwrap();
         assert!(semaphore.try_acquire().await.unwrap().is_none());
-        assert_eq!(theirs.acquire(leases, PATH, BRIEFLY).await, None);
+        assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         lease.release().await.unwrap();
         theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
         let waiting = tokio::spawn({
@@ -88,7 +88,7 @@ fn leases_of_both_are_counted_together() {
         assert!(!waiting.is_finished());
         theirs.release(leases, PATH).await;
         let both = with_timeout(waiting).await.unwrap().unwrap();
-        assert_eq!(theirs.acquire(leases, PATH, BRIEFLY).await, None);
+        assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         both.release().await.unwrap();
         theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
     });
@@ -97,8 +97,8 @@ fn leases_of_both_are_counted_together() {
 /// The number of leases is in a count, and Curator raises it while we wait.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_lease_that_curator_adds_goes_to_whoever_of_ours_waits() {
-    on_both(async |curator, target| {
+fn lease_added_by_curator_wakes_our_waiter() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let count = "/interop/count";
@@ -126,8 +126,8 @@ fn a_lease_that_curator_adds_goes_to_whoever_of_ours_waits() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_count_is_the_same_for_both() {
-    on_both(async |curator, target| {
+fn shared_count_is_compatible_with_curator() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let count = SharedCount::new(&ours, PATH, 42).unwrap();
         assert_eq!(count.get().await.unwrap().value, 42);
@@ -138,7 +138,7 @@ fn a_count_is_the_same_for_both() {
     });
 }
 
-async fn until_position(latch: &LeaderLatch, position: usize) {
+async fn wait_position(latch: &LeaderLatch, position: usize) {
     eventually("a place in the queue", WAIT_TIMEOUT, async || {
         (latch.position().await.unwrap() == Some(position)).then_some(())
     })
@@ -148,38 +148,43 @@ async fn until_position(latch: &LeaderLatch, position: usize) {
 /// Through a killed session, a deleted node and a close, there is one leader, and both sides know who.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn latches_of_both_elect_one_leader() {
-    on_both(async |curator, target| {
+fn mixed_leader_latches_elect_single_leader() {
+    on_both_servers(async |curator, target| {
         let (ours, watcher) = (client(&target).await, client(&target).await);
         let theirs = Arc::new(curator.connect(target.addr()).await);
-        let elects = Recipe::LeaderLatch;
-        let they_lead = || {
+        let recipe = Recipe::LeaderLatch;
+        let spawn_curator_latch = || {
             let theirs = Arc::clone(&theirs);
-            tokio::spawn(async move { theirs.acquire(elects, PATH, WAIT_TIMEOUT).await.unwrap() })
+            tokio::spawn(async move { theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap() })
         };
         let latch = LeaderLatch::builder(&ours, PATH)
             .id("ours")
             .start()
             .unwrap();
-        let mut last = with_timeout(latch.leadership())
+        let mut last_token = with_timeout(latch.leadership())
             .await
             .unwrap()
             .fencing_token()
             .get();
-        for end in ["session", "node", "close"] {
-            let waiting = they_lead();
+        for cause in ["session", "node", "close"] {
+            let waiting = spawn_curator_latch();
             eventually("Curator waits", WAIT_TIMEOUT, async || {
                 (latch.participants().await.unwrap().len() == 2).then_some(())
             })
             .await;
-            let asks = curator.connect(target.addr()).await;
+            let observer = curator.connect(target.addr()).await;
             let ids = [String::from("ours"), theirs.name().to_owned()];
-            assert_eq!(asks.participants(elects, PATH).await, ids);
+            assert_eq!(observer.participants(recipe, PATH).await, ids);
             let participants = latch.participants().await.unwrap();
-            assert!(participants.iter().map(|one| one.id().into_owned()).eq(ids));
+            assert!(
+                participants
+                    .iter()
+                    .map(|participant| participant.id().into_owned())
+                    .eq(ids)
+            );
             assert!(latch.is_leading() && !waiting.is_finished());
             let term = with_timeout(latch.leadership()).await.unwrap();
-            match end {
+            match cause {
                 "session" => {
                     let (session, password) = ours.session_credentials().unwrap();
                     let addr = target.addr();
@@ -191,23 +196,23 @@ fn latches_of_both_elect_one_leader() {
                     drop(term);
                     with_timeout(latch.close()).await.unwrap();
                     let node = with_timeout(waiting).await.unwrap();
-                    assert!(node.czxid.unsigned_abs() > last);
+                    assert!(node.czxid.unsigned_abs() > last_token);
                     break;
                 }
             }
             with_timeout(term.lost()).await;
             drop(term);
             let node = with_timeout(waiting).await.unwrap();
-            assert!(node.czxid.unsigned_abs() > last);
-            until_position(&latch, 1).await;
+            assert!(node.czxid.unsigned_abs() > last_token);
+            wait_position(&latch, 1).await;
             assert!(!latch.is_leading(), "two lead");
-            theirs.release(elects, PATH).await;
-            last = with_timeout(latch.leadership())
+            theirs.release(recipe, PATH).await;
+            last_token = with_timeout(latch.leadership())
                 .await
                 .unwrap()
                 .fencing_token()
                 .get();
-            assert!(last > node.czxid.unsigned_abs());
+            assert!(last_token > node.czxid.unsigned_abs());
         }
     });
 }
@@ -215,13 +220,13 @@ fn latches_of_both_elect_one_leader() {
 /// Curator's latch keeps its place ahead of the one that is named, is not disturbed behind it, and leads when it is named itself.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn a_leadership_is_handed_over_around_curators_latch() {
-    on_both(async |curator, target| {
+fn handover_never_moves_curator_latch() {
+    on_both_servers(async |curator, target| {
         let mut latches = Vec::new();
-        for (place, id) in ["first", "second", "third"].into_iter().enumerate() {
+        for (index, id) in ["first", "second", "third"].into_iter().enumerate() {
             let latch = LeaderLatch::builder(&client(&target).await, PATH).id(id);
             latches.push(latch.start().unwrap());
-            until_position(&latches[place], place).await;
+            wait_position(&latches[index], index).await;
         }
         let theirs = curator.connect(target.addr()).await;
         let name = theirs.name().to_owned();
@@ -238,23 +243,23 @@ fn a_leadership_is_handed_over_around_curators_latch() {
         .await;
         let last = LeaderLatch::builder(&client(&target).await, PATH).id("last");
         let last = last.start().unwrap();
-        until_position(&last, 4).await;
+        wait_position(&last, 4).await;
         let token = with_timeout(first.leadership())
             .await
             .unwrap()
             .fencing_token();
-        let refused = with_timeout(first.hand_over("last")).await.unwrap_err();
+        let error = with_timeout(first.hand_over("last")).await.unwrap_err();
         assert!(
-            matches!(refused.kind(), ErrorKind::NotMovable { node } if node.contains("latch-")),
-            "{refused}"
+            matches!(error.kind(), ErrorKind::NotMovable { node } if node.contains("latch-")),
+            "{error}"
         );
         assert!(first.is_leading());
 
         let observer = LeaderObserver::new(&client(&target).await, PATH).unwrap();
         with_timeout(observer.set_successor("third")).await.unwrap();
-        until_position(&latches[1], 4).await;
-        until_position(&latches[2], 1).await;
-        until_position(&last, 3).await;
+        wait_position(&latches[1], 4).await;
+        wait_position(&latches[2], 1).await;
+        wait_position(&last, 3).await;
         assert!(first.is_leading() && !waiting.is_finished());
 
         // The third one, whose node Curator's watches, is moved.
@@ -277,44 +282,44 @@ fn a_leadership_is_handed_over_around_curators_latch() {
 /// Each side waits for the other, and knows its id.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn selectors_of_both_take_turns() {
-    on_both(async |curator, target| {
+fn mixed_leader_selectors_take_turns() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(target.addr()).await);
-        let (elects, path) = (Recipe::LeaderSelector, "/interop/selector");
+        let (recipe, path) = (Recipe::LeaderSelector, "/interop/selector");
         let selector = LeaderSelector::builder(&ours, path).id("ours").build();
         let selector = selector.unwrap();
-        let queued = async |count: usize| {
+        let wait_participants = async |count: usize| {
             eventually("both in the queue", WAIT_TIMEOUT, async || {
                 (selector.participants().await.unwrap().len() == count).then_some(())
             })
             .await;
         };
-        let mut last = 0;
+        let mut last_token = 0;
         for _ in 0..5 {
             // We lead, and Curator waits.
-            let led = selector.run(async |term| {
+            let leading = selector.run(async |term| {
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
-                    async move { theirs.acquire(elects, path, WAIT_TIMEOUT).await.unwrap() }
+                    async move { theirs.acquire(recipe, path, WAIT_TIMEOUT).await.unwrap() }
                 });
-                queued(2).await;
-                let asks = curator.connect(target.addr()).await;
+                wait_participants(2).await;
+                let observer = curator.connect(target.addr()).await;
                 let ids = [String::from("ours"), theirs.name().to_owned()];
-                assert_eq!(asks.participants(elects, path).await, ids);
+                assert_eq!(observer.participants(recipe, path).await, ids);
                 assert!(!waiting.is_finished());
                 Ok::<_, ()>((term.fencing_token().get(), waiting))
             });
-            let (token, waiting) = with_timeout(led).await.unwrap().unwrap();
+            let (token, waiting) = with_timeout(leading).await.unwrap().unwrap();
             let node = with_timeout(waiting).await.unwrap();
-            assert!(last < token && token < node.czxid.unsigned_abs());
-            last = node.czxid.unsigned_abs();
+            assert!(last_token < token && token < node.czxid.unsigned_abs());
+            last_token = node.czxid.unsigned_abs();
             // Curator leads, and we wait.
             let early = selector.run(async |_| Ok::<_, ()>(()));
-            let early = tokio::time::timeout(BRIEFLY, early).await;
+            let early = tokio::time::timeout(SHORT_TIMEOUT, early).await;
             assert!(early.is_err(), "two lead");
-            theirs.release(elects, path).await;
-            queued(0).await;
+            theirs.release(recipe, path).await;
+            wait_participants(0).await;
         }
     });
 }

@@ -6,14 +6,14 @@ use zk_recipes::{
     InterProcessMutex, SharedValue,
 };
 
-use super::curator::{client, on_both};
+use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/values";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn values_of_both_are_the_same() {
-    on_both(async |curator, target| {
+fn shared_and_atomic_values_are_compatible_with_curator() {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let shared = SharedValue::new(&ours, PATH, "ours").unwrap();
@@ -34,30 +34,30 @@ fn values_of_both_are_the_same() {
 /// Both add to one number at the same time, with the same lock for those who are too slow, and nothing is lost.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn both_add_to_one_number() {
+fn concurrent_adds_from_both_libraries_lose_no_updates() {
     const ADDS: u32 = 50;
-    on_both(async |curator, target| {
+    on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
         let long = format!("{PATH}/long");
         let lock = InterProcessMutex::new(&ours, format!("{long}-lock")).unwrap();
-        let number = DistributedAtomicLong::new(&ours, &long).unwrap();
-        let number = number.promote_to(&lock);
+        let counter = DistributedAtomicLong::new(&ours, &long).unwrap();
+        let counter = counter.promote_to(&lock);
         // The first one makes the node, whoever that is.
-        let we_add = async {
+        let our_adds = async {
             for _ in 0..ADDS {
-                with_timeout(number.add(1000)).await.unwrap();
+                with_timeout(counter.add(1000)).await.unwrap();
             }
         };
-        tokio::join!(we_add, theirs.add("long", &long, -1, ADDS));
+        tokio::join!(our_adds, theirs.add("long", &long, -1, ADDS));
         let sum = i64::from(ADDS) * 999;
-        assert_eq!(number.get().await.unwrap(), sum);
+        assert_eq!(counter.get().await.unwrap(), sum);
         assert_eq!(theirs.add("long", &long, 1, 1).await, sum + 1);
 
         let integer = format!("{PATH}/integer");
         assert_eq!(theirs.add("integer", &integer, -5, 1).await, -5);
-        let number = DistributedAtomicInteger::new(&ours, &integer).unwrap();
-        assert_eq!(number.add(-2).await.unwrap(), -7);
+        let counter = DistributedAtomicInteger::new(&ours, &integer).unwrap();
+        assert_eq!(counter.add(-2).await.unwrap(), -7);
         assert_eq!(theirs.add("integer", &integer, 8, 1).await, 1);
     });
 }
@@ -65,8 +65,8 @@ fn both_add_to_one_number() {
 /// What one compresses the other one decompresses: nothing, a word, and what shrinks to less than a hundredth.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn compressed_data_of_both_are_the_same() {
-    on_both(async |curator, target| {
+fn gzip_compression_is_compatible_with_curator() {
+    on_both_servers(async |curator, target| {
         let plain = client(&target).await;
         let ours = plain.with_gzip();
         let theirs = curator.connect(target.addr()).await;
@@ -80,13 +80,13 @@ fn compressed_data_of_both_are_the_same() {
             let create = ours.create(&path, text).with_parents();
             create.await.unwrap();
             assert_eq!(theirs.get_decompressed(&path).await, text);
-            let answer = format!("{text}!");
-            theirs.set_compressed(&path, &answer).await;
+            let updated = format!("{text}!");
+            theirs.set_compressed(&path, &updated).await;
             plain.sync(&path).await.unwrap();
-            assert_eq!(ours.get_data(&path).await.unwrap().data, answer);
+            assert_eq!(ours.get_data(&path).await.unwrap().data, updated);
             assert!(plain.get_data(&path).await.unwrap().data.len() < 1000);
             with_timeout(cache.sync()).await.unwrap();
-            assert_eq!(cache.get(&path).unwrap().data(), answer.as_bytes());
+            assert_eq!(cache.get(&path).unwrap().data(), updated.as_bytes());
         }
     });
 }

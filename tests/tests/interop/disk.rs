@@ -36,8 +36,8 @@ fn options() -> Options {
         .set("minSessionTimeout", 600_000)
 }
 
-fn call(connection: &mut RawConnection, op: OpCode, body: &impl Encode) -> ErrorCode {
-    connection.call(op, body).unwrap().header.err
+fn call(conn: &mut RawConnection, op: OpCode, body: &impl Encode) -> ErrorCode {
+    conn.call(op, body).unwrap().header.err
 }
 
 fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> CreateRequest<'a> {
@@ -51,11 +51,11 @@ fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> 
 
 /// Leaves every kind of node and of transaction below `/<name>`, and an open session with an ephemeral node.
 fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
-    let (mut connection, _) = RawConnection::session(addr, 600_000).unwrap();
+    let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
     let open = || vec![Acl::open_unsafe()];
-    let at = |rest: &str| format!("/{name}{rest}");
-    let mut ok = |op: OpCode, body: &dyn Fn() -> Request<'static>| {
-        let err = call(&mut connection, op, &body());
+    let path_of = |rest: &str| format!("/{name}{rest}");
+    let mut call_ok = |op: OpCode, body: &dyn Fn() -> Request<'static>| {
+        let err = call(&mut conn, op, &body());
         assert_eq!(err, ErrorCode::OK, "{op:?}");
     };
     let owned = |request: CreateRequest<'_>| CreateRequest {
@@ -64,8 +64,8 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
         acl: request.acl,
         flags: request.flags,
     };
-    let new = |op: OpCode, rest: &str, data: &'static [u8], acl: Vec<Acl>, flags: i32| {
-        let request = owned(create(&at(rest), data, acl, flags));
+    let create_step = |op: OpCode, rest: &str, data: &'static [u8], acl: Vec<Acl>, flags: i32| {
+        let request = owned(create(&path_of(rest), data, acl, flags));
         (op, Request::Create(request))
     };
     let mut steps: Vec<(OpCode, Request<'static>)> = vec![
@@ -77,29 +77,29 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
                 auth: Bytes::from_static(b"disk:secret").into(),
             }),
         ),
-        new(OpCode::CREATE, "", b"", open(), 0),
-        new(OpCode::CREATE, "/plain", b"some data", open(), 0),
-        new(
+        create_step(OpCode::CREATE, "", b"", open(), 0),
+        create_step(OpCode::CREATE, "/plain", b"some data", open(), 0),
+        create_step(
             OpCode::CREATE2,
             "/utf8-\u{e4}\u{4e2d}",
             b"\xff\x00\x01",
             open(),
             0,
         ),
-        new(OpCode::CREATE, "/seq-", b"1", open(), 2),
-        new(OpCode::CREATE, "/seq-", b"2", open(), 2),
-        new(OpCode::CREATE, "/ephemeral", b"mine", open(), 1),
-        new(OpCode::CREATE, "/ephemeral-", b"mine too", open(), 3),
-        new(OpCode::CREATE_CONTAINER, "/container", b"", open(), 4),
-        new(OpCode::CREATE, "/container/child", b"", open(), 0),
-        new(
+        create_step(OpCode::CREATE, "/seq-", b"1", open(), 2),
+        create_step(OpCode::CREATE, "/seq-", b"2", open(), 2),
+        create_step(OpCode::CREATE, "/ephemeral", b"mine", open(), 1),
+        create_step(OpCode::CREATE, "/ephemeral-", b"mine too", open(), 3),
+        create_step(OpCode::CREATE_CONTAINER, "/container", b"", open(), 4),
+        create_step(OpCode::CREATE, "/container/child", b"", open(), 0),
+        create_step(
             OpCode::CREATE,
             "/owned",
             b"x",
             vec![Acl::creator_all(), Acl::read_unsafe()],
             0,
         ),
-        new(
+        create_step(
             OpCode::CREATE,
             "/by-address",
             b"x",
@@ -109,12 +109,12 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
             }],
             0,
         ),
-        new(OpCode::CREATE, "/gone", b"x", open(), 0),
+        create_step(OpCode::CREATE, "/gone", b"x", open(), 0),
     ];
     steps.push((
         OpCode::CREATE,
         Request::Create(CreateRequest {
-            path: at("/null").into(),
+            path: path_of("/null").into(),
             data: None,
             acl: Some(open()),
             flags: 0,
@@ -123,7 +123,7 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     steps.push((
         OpCode::CREATE_TTL,
         Request::CreateTtl(CreateTtlRequest {
-            path: at("/ttl").into(),
+            path: path_of("/ttl").into(),
             data: Some(Bytes::from_static(b"t")),
             acl: Some(open()),
             flags: 5,
@@ -134,7 +134,7 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
         steps.push((
             OpCode::SET_DATA,
             Request::SetData(SetDataRequest {
-                path: at("/plain").into(),
+                path: path_of("/plain").into(),
                 data: Some(Bytes::from(vec![b'd'; 1000 * number])),
                 version: -1,
             }),
@@ -143,7 +143,7 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     steps.push((
         OpCode::SET_ACL,
         Request::SetAcl(SetAclRequest {
-            path: at("/owned").into(),
+            path: path_of("/owned").into(),
             acl: Some(vec![Acl::creator_all()]),
             version: 0,
         }),
@@ -151,7 +151,7 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     steps.push((
         OpCode::DELETE,
         Request::Delete(DeleteRequest {
-            path: at("/gone").into(),
+            path: path_of("/gone").into(),
             version: -1,
         }),
     ));
@@ -159,15 +159,15 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
         OpCode::MULTI,
         Request::Multi(MultiRequest {
             ops: vec![
-                MultiOp::Create(owned(create(&at("/in-multi"), b"m", open(), 0))),
-                MultiOp::Create(owned(create(&at("/in-multi/below"), b"m", open(), 0))),
+                MultiOp::Create(owned(create(&path_of("/in-multi"), b"m", open(), 0))),
+                MultiOp::Create(owned(create(&path_of("/in-multi/below"), b"m", open(), 0))),
                 MultiOp::SetData(SetDataRequest {
-                    path: at("/plain").into(),
+                    path: path_of("/plain").into(),
                     data: Some(Bytes::from_static(b"from a multi")),
                     version: -1,
                 }),
                 MultiOp::Delete(DeleteRequest {
-                    path: at("/in-multi/below").into(),
+                    path: path_of("/in-multi/below").into(),
                     version: 0,
                 }),
             ],
@@ -178,56 +178,56 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
         OpCode::MULTI,
         Request::Multi(MultiRequest {
             ops: vec![
-                MultiOp::Create(owned(create(&at("/never"), b"m", open(), 0))),
+                MultiOp::Create(owned(create(&path_of("/never"), b"m", open(), 0))),
                 MultiOp::Delete(DeleteRequest {
-                    path: at("/nowhere").into(),
+                    path: path_of("/nowhere").into(),
                     version: 0,
                 }),
             ],
         }),
     ));
     for (op, request) in steps {
-        ok(op, &|| request.clone());
+        call_ok(op, &|| request.clone());
     }
-    connection
+    conn
 }
 
 /// Has our server log the longest transaction that it takes, which is the longest that Java reads: creates whose access lists
 /// stand for a long identity, and as much data as still fits.
-fn write_the_longest_transaction(connection: &mut RawConnection) {
+fn write_largest_transaction(conn: &mut RawConnection) {
     let packet = AuthPacket {
         auth_type: 0,
         scheme: "digest".into(),
         auth: Bytes::from(format!("{}:secret", "u".repeat(60_000))).into(),
     };
-    assert_eq!(call(connection, OpCode::AUTH, &packet), ErrorCode::OK);
-    let own = || {
+    assert_eq!(call(conn, OpCode::AUTH, &packet), ErrorCode::OK);
+    let auth_acl = || {
         vec![Acl {
             perms: Perms::ALL,
             id: Id::new("auth", ""),
         }]
     };
-    let multi = |more: usize| {
-        let mut ops = vec![MultiOp::Create(create("/long-", b"", own(), 2)); 34];
-        let mut last = create("/long-", b"", own(), 2);
-        last.data = Some(vec![7; more].into());
+    let multi = |padding: usize| {
+        let mut ops = vec![MultiOp::Create(create("/long-", b"", auth_acl(), 2)); 34];
+        let mut last = create("/long-", b"", auth_acl(), 2);
+        last.data = Some(vec![7; padding].into());
         last.acl = Some(vec![Acl::open_unsafe()]);
         ops.push(MultiOp::Create(last));
         MultiRequest { ops }
     };
-    let mut more = 100_000;
+    let mut padding = 100_000;
     loop {
-        match call(connection, OpCode::MULTI, &multi(more)) {
+        match call(conn, OpCode::MULTI, &multi(padding)) {
             ErrorCode::OK => break,
-            refused => assert_eq!(refused, ErrorCode::MARSHALLING_ERROR),
+            code => assert_eq!(code, ErrorCode::MARSHALLING_ERROR),
         }
-        more -= 100;
+        padding -= 100;
     }
-    assert!(more < 100_000, "the limit was met");
+    assert!(padding < 100_000, "the limit was met");
 }
 
 /// Replays a directory and compares the tree with the digests that Java notes in snapshots and with each transaction.
-fn compare_digests(directory: &Path) {
+fn verify_digests(directory: &Path) {
     let files = directory.join("data/version-2");
     let options = RecoverOptions {
         repair: false,
@@ -246,7 +246,7 @@ fn take_over(
     before: &dump::Tree,
     name: &str,
 ) -> dump::Tree {
-    compare_digests(directory);
+    verify_digests(directory);
     let target = Target::start_in(kind, options.clone(), directory).unwrap();
     let found = dump::tree(target.addr()).unwrap();
     let differences = dump::diff(before, &found);
@@ -254,23 +254,23 @@ fn take_over(
         differences.is_empty(),
         "{kind:?} does not serve what was written before:\n{differences}"
     );
-    let connection = write_all_kinds(target.addr(), name);
+    let conn = write_all_kinds(target.addr(), name);
     let after = dump::tree(target.addr()).unwrap();
     assert!(after.contains_key(&format!("/{name}/ephemeral")));
     // Dropped with the session open, and without a word to the server.
-    connection.close();
+    conn.close();
     after
 }
 
-fn change_places(options: &Options) {
+fn alternate_servers(options: &Options) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let first = {
         let target = Target::start_in(Kind::Embedded, options.clone(), path).unwrap();
-        let mut connection = write_all_kinds(target.addr(), "ours-1");
-        write_the_longest_transaction(&mut connection);
+        let mut conn = write_all_kinds(target.addr(), "ours-1");
+        write_largest_transaction(&mut conn);
         let tree = dump::tree(target.addr()).unwrap();
-        connection.close();
+        conn.close();
         tree
     };
     assert_eq!(first["/ours-1/plain"].stat.version, 4);
@@ -284,14 +284,14 @@ fn change_places(options: &Options) {
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn a_directory_of_logs_changes_places() {
-    change_places(&options());
+fn logs_are_portable_between_servers() {
+    alternate_servers(&options());
 }
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn a_directory_of_snapshots_and_logs_changes_places() {
-    change_places(&options().set("snapCount", 8));
+fn snapshots_and_logs_are_portable_between_servers() {
+    alternate_servers(&options().set("snapCount", 8));
 }
 
 /// Apache ZooKeeper applies transactions while it writes a snapshot, so each snapshot catches the
@@ -308,8 +308,8 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
         for writer in 0..4 {
             scope.spawn(move || {
                 for round in 0..8 {
-                    let mut connection = write_all_kinds(addr, &format!("{writer}-{round}"));
-                    let closed = call(&mut connection, OpCode::CLOSE_SESSION, &Request::Empty);
+                    let mut conn = write_all_kinds(addr, &format!("{writer}-{round}"));
+                    let closed = call(&mut conn, OpCode::CLOSE_SESSION, &Request::Empty);
                     assert_eq!(closed, ErrorCode::OK);
                 }
             });
@@ -322,16 +322,20 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
         repair: false,
         ..RecoverOptions::default()
     };
-    let mut snapshots = files(path, "snapshot.");
+    let mut snapshots = list_files(path, "snapshot.");
     // The server may have been killed while it wrote the newest one.
     snapshots.pop();
     assert!(snapshots.len() > 1, "{snapshots:?}");
     let mut digests = BTreeSet::new();
     for (_, snapshot) in snapshots {
-        let alone = tempfile::tempdir().unwrap();
-        std::fs::copy(&snapshot, alone.path().join(snapshot.file_name().unwrap())).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        std::fs::copy(
+            &snapshot,
+            temp_dir.path().join(snapshot.file_name().unwrap()),
+        )
+        .unwrap();
         let mut database = Database::for_restore(true);
-        recover(&RealDisk, alone.path(), &logs, &options, &mut database).unwrap();
+        recover(&RealDisk, temp_dir.path(), &logs, &options, &mut database).unwrap();
         assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
         digests.insert(database.tree.digest());
     }
@@ -341,7 +345,7 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
 /// What a member of an ensemble has logged is opened by both, and Apache ZooKeeper finds the digest of its own tree with each transaction.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
+fn ensemble_member_logs_have_digests_that_apache_accepts() {
     let directory = tempfile::tempdir().unwrap();
     let target = Target::start_in(Kind::Ensemble, options(), directory.path()).unwrap();
     write_all_kinds(target.addr(), "ours").close();
@@ -355,11 +359,11 @@ fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
     }
     drop(target);
     for member in 1..=3 {
-        let alone = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let files = directory.path().join(format!("data/{member}"));
-        std::fs::rename(files, alone.path().join("data")).unwrap();
-        compare_digests(alone.path());
-        let target = Target::start_in(Kind::Apache, options(), alone.path()).unwrap();
+        std::fs::rename(files, temp_dir.path().join("data")).unwrap();
+        verify_digests(temp_dir.path());
+        let target = Target::start_in(Kind::Apache, options(), temp_dir.path()).unwrap();
         let mut after = dump::tree(target.addr()).unwrap();
         // A server that runs alone has no members to name there.
         for tree in [&mut before, &mut after] {
@@ -367,40 +371,40 @@ fn each_member_of_an_ensemble_leaves_a_directory_with_digests() {
         }
         let differences = dump::diff(&before, &after);
         assert!(differences.is_empty(), "{differences}");
-        let mut words = std::net::TcpStream::connect(target.addr()).unwrap();
-        words.write_all(b"mntr").unwrap();
-        let mut numbers = String::new();
-        words.read_to_string(&mut numbers).unwrap();
+        let mut stream = std::net::TcpStream::connect(target.addr()).unwrap();
+        stream.write_all(b"mntr").unwrap();
+        let mut metrics = String::new();
+        stream.read_to_string(&mut metrics).unwrap();
         assert!(
-            numbers.contains("zk_digest_mismatches_count\t0\n"),
-            "{numbers}"
+            metrics.contains("zk_digest_mismatches_count\t0\n"),
+            "{metrics}"
         );
     }
 }
 
 /// Leaves nothing in a server's directory but its newest snapshot, under the name of another transaction. An earlier one makes
 /// it what a snapshot taken under writes is when the log behind it is lost.
-fn leave_only_a_snapshot_named(directory: &Path, zxid: i64) {
-    let (newest, kept) = files(directory, "snapshot.").pop().unwrap();
-    assert_ne!(newest, zxid);
-    for start in ["snapshot.", "log."] {
-        for (_, path) in files(directory, start) {
-            if path != kept {
+fn keep_only_snapshot_as(directory: &Path, zxid: i64) {
+    let (newest_zxid, newest_path) = list_files(directory, "snapshot.").pop().unwrap();
+    assert_ne!(newest_zxid, zxid);
+    for prefix in ["snapshot.", "log."] {
+        for (_, path) in list_files(directory, prefix) {
+            if path != newest_path {
                 std::fs::remove_file(path).unwrap();
             }
         }
     }
     let name = format!("snapshot.{zxid:x}");
-    std::fs::rename(&kept, kept.with_file_name(name)).unwrap();
+    std::fs::rename(&newest_path, newest_path.with_file_name(name)).unwrap();
 }
 
 /// The files of a kind with the zxids in their names, in order.
-fn files(directory: &Path, start: &str) -> Vec<(i64, PathBuf)> {
+fn list_files(directory: &Path, prefix: &str) -> Vec<(i64, PathBuf)> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory.join("data/version-2")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        if let Some(zxid) = name.strip_prefix(start) {
+        if let Some(zxid) = name.strip_prefix(prefix) {
             files.push((i64::from_str_radix(zxid, 16).unwrap(), path));
         }
     }
@@ -410,31 +414,31 @@ fn files(directory: &Path, start: &str) -> Vec<(i64, PathBuf)> {
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn a_directory_whose_log_was_lost_under_writes_changes_places() {
+fn fuzzy_snapshot_without_log_is_portable_between_servers() {
     for (first, second) in [
         (Kind::Embedded, Kind::Apache),
         (Kind::Apache, Kind::Embedded),
     ] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        let often = options().set("snapCount", 2);
-        let target = Target::start_in(Kind::Embedded, often, path).unwrap();
-        let mut connection = write_all_kinds(target.addr(), "before");
+        let snapshot_options = options().set("snapCount", 2);
+        let target = Target::start_in(Kind::Embedded, snapshot_options, path).unwrap();
+        let mut conn = write_all_kinds(target.addr(), "before");
         let last = dump::tree(target.addr()).unwrap()["/before"].stat.pzxid.0;
         wait_until("a snapshot that has all of it", || {
-            let again = create("/numbered-", b"", vec![Acl::open_unsafe()], 2);
-            assert_eq!(call(&mut connection, OpCode::CREATE, &again), ErrorCode::OK);
-            files(path, "snapshot.").last().unwrap().0 >= last
+            let request = create("/numbered-", b"", vec![Acl::open_unsafe()], 2);
+            assert_eq!(call(&mut conn, OpCode::CREATE, &request), ErrorCode::OK);
+            list_files(path, "snapshot.").last().unwrap().0 >= last
         });
-        connection.close();
+        conn.close();
         drop(target);
-        leave_only_a_snapshot_named(path, 5);
+        keep_only_snapshot_as(path, 5);
         let options = options();
 
         // What the first to start acknowledges on nodes that are newer than the snapshot's name, the next one has.
         let target = Target::start_in(first, options.clone(), path).unwrap();
         let found = dump::tree(target.addr()).unwrap();
-        let (mut connection, _) = RawConnection::session(target.addr(), 600_000).unwrap();
+        let (mut conn, _) = RawConnection::session(target.addr(), 600_000).unwrap();
         let open = || vec![Acl::open_unsafe()];
         let after = Some(Bytes::from_static(b"after"));
         let mut changed = Vec::new();
@@ -444,14 +448,14 @@ fn a_directory_whose_log_was_lost_under_writes_changes_places() {
                 data: after.clone(),
                 version: -1,
             };
-            if call(&mut connection, OpCode::SET_DATA, &set) == ErrorCode::OK {
+            if call(&mut conn, OpCode::SET_DATA, &set) == ErrorCode::OK {
                 changed.push(node.as_str());
             }
         }
         assert!(changed.len() > 3, "{changed:?}");
         let child = create("/before/after", b"x", open(), 0);
-        assert_eq!(call(&mut connection, OpCode::CREATE, &child), ErrorCode::OK);
-        connection.close();
+        assert_eq!(call(&mut conn, OpCode::CREATE, &child), ErrorCode::OK);
+        conn.close();
         let tree = dump::tree(target.addr()).unwrap();
         for node in changed {
             assert_eq!(tree[node].data, after, "{first:?} {node}");
@@ -465,7 +469,7 @@ fn a_directory_whose_log_was_lost_under_writes_changes_places() {
 /// A server that stands alone counts on where a leader's counter would end.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn a_history_that_passes_the_end_of_a_counter_changes_places() {
+fn zxid_counter_overflow_is_portable_between_servers() {
     for (first, second) in [
         (Kind::Embedded, Kind::Apache),
         (Kind::Apache, Kind::Embedded),
@@ -473,7 +477,7 @@ fn a_history_that_passes_the_end_of_a_counter_changes_places() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         drop(Target::start_in(first, options(), path).unwrap());
-        leave_only_a_snapshot_named(path, 0xffff_fff8);
+        keep_only_snapshot_as(path, 0xffff_fff8);
         let target = Target::start_in(first, options(), path).unwrap();
         write_all_kinds(target.addr(), "first").close();
         let tree = dump::tree(target.addr()).unwrap();
@@ -492,14 +496,14 @@ fn a_history_that_passes_the_end_of_a_counter_changes_places() {
 /// open to all afterwards, on either server.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn access_lists_set_while_a_snapshot_was_written_hold() {
-    let only = |user: &'static str| {
+fn acls_set_during_snapshot_survive_recovery() {
+    let digest_acl = |user: &'static str| {
         vec![Acl {
             perms: Perms::ALL,
             id: Id::new("digest", user),
         }]
     };
-    let new = |path: &'static str, acl, parent_cversion| {
+    let create_txn = |path: &'static str, acl, parent_cversion| {
         Txn::Create(CreateTxn {
             path: path.into(),
             data: None,
@@ -509,11 +513,11 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
         })
     };
     let txns = [
-        new("/was-open", vec![Acl::open_unsafe()], 1),
-        new("/made-closed", only("a:b"), 2),
+        create_txn("/was-open", vec![Acl::open_unsafe()], 1),
+        create_txn("/made-closed", digest_acl("a:b"), 2),
         Txn::SetAcl(SetAclTxn {
             path: "/was-open".into(),
-            acl: Some(only("c:d")),
+            acl: Some(digest_acl("c:d")),
             version: 1,
         }),
     ];
@@ -524,7 +528,7 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
     let mut log = TxnLog::open(disk(), files.clone(), LogOptions::default()).unwrap();
     let mut tree = DataTree::new(false);
     let mut out = BytesMut::new();
-    let mut walk = None;
+    let mut snapshot = None;
     for (txn, zxid) in txns.iter().zip(1..) {
         let header = TxnHeader {
             client_id: SessionId(1),
@@ -537,20 +541,21 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
         encode_txn(&header, txn, None, &mut payload);
         log.append([(header.zxid, &payload[..])]).unwrap();
         tree.apply(&header, txn, None, &mut Vec::new());
-        if walk.is_none() {
-            let mut begun = tree.start_snapshot();
+        if snapshot.is_none() {
+            let mut cursor = tree.start_snapshot();
             let mut acls = BytesMut::new();
-            while !tree.snapshot_acls(&mut begun, Budget::DEFAULT_LIMIT, &mut acls) {}
+            while !tree.snapshot_acls(&mut cursor, Budget::DEFAULT_LIMIT, &mut acls) {}
             put_count(&mut out, 0);
-            put_count(&mut out, begun.acl_count());
+            put_count(&mut out, cursor.acl_count());
             out.unsplit(acls);
-            walk = Some(begun);
+            snapshot = Some(cursor);
         }
     }
     log.close().unwrap();
-    let mut walk = walk.unwrap();
-    while !tree.snapshot_nodes(&mut walk, Budget::DEFAULT_LIMIT, &mut out) {}
-    let mut writer = SnapshotWriter::create(disk(), &files, walk.zxid, Compression::None).unwrap();
+    let mut snapshot = snapshot.unwrap();
+    while !tree.snapshot_nodes(&mut snapshot, Budget::DEFAULT_LIMIT, &mut out) {}
+    let mut writer =
+        SnapshotWriter::create(disk(), &files, snapshot.zxid, Compression::None).unwrap();
     writer.write(&out).unwrap();
     writer.finish(Some(tree.snapshot_digest())).unwrap();
 
@@ -558,7 +563,7 @@ fn access_lists_set_while_a_snapshot_was_written_hold() {
         let target = Target::start_in(kind, options(), directory.path()).unwrap();
         let found = dump::tree(target.addr()).unwrap();
         for (path, user) in [("/made-closed", "a:b"), ("/was-open", "c:d")] {
-            assert_eq!(found[path].acl, Some(only(user)), "{kind:?} {path}");
+            assert_eq!(found[path].acl, Some(digest_acl(user)), "{kind:?} {path}");
         }
     }
 }

@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
-mod coming_from;
 mod curator;
 mod curator_caches;
 mod curator_contention;
@@ -15,3 +14,4 @@ mod curator_recipes;
 mod curator_values;
 mod disk;
 mod members;
+mod migration_guides;

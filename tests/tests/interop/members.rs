@@ -13,17 +13,17 @@ use tests::{fencing, guarantees, partitions};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
 /// Reads and writes reach each member through each other one; the last one of the list is elected.
-async fn serve_together(kinds: &[Kind], observers: usize) {
+async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
     let apache = Distribution::from_env().unwrap();
     let ensemble = MixedEnsemble::start(Some(&apache), kinds, observers).await;
     assert_eq!(ensemble.wait_all_serving().await, kinds.len() - 1);
-    let all = kinds.len() + observers;
+    let member_count = kinds.len() + observers;
     let mut clients = Vec::new();
-    for member in 0..all {
+    for member in 0..member_count {
         clients.push(Client::connect(ensemble.addr(member)).await.unwrap());
     }
-    for (at, client) in clients.iter().enumerate() {
-        let path = format!("/{at}");
+    for (index, client) in clients.iter().enumerate() {
+        let path = format!("/{index}");
         let mut watches = Vec::new();
         for other in &clients {
             watches.push(other.exists(&path).watch().await.unwrap().1);
@@ -42,19 +42,19 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
         }
     }
     // A session goes from member to member, and its node stays.
-    let traveller = clients.remove(0);
-    let session = traveller.session_id();
-    for member in (1..all).chain([0]) {
-        traveller.update_hosts(ensemble.addr(member)).unwrap();
+    let moving_client = clients.remove(0);
+    let session = moving_client.session_id();
+    for member in (1..member_count).chain([0]) {
+        moving_client.update_hosts(ensemble.addr(member)).unwrap();
         eventually("it is there", WAIT_TIMEOUT, async || {
-            let moved = !traveller.state().is_connected();
-            let answers = traveller.exists("/0").await.ok()?.is_some();
-            (answers && !moved).then_some(())
+            let is_moving = !moving_client.state().is_connected();
+            let node_exists = moving_client.exists("/0").await.ok()?.is_some();
+            (node_exists && !is_moving).then_some(())
         })
         .await;
-        assert_eq!(traveller.session_id(), session);
+        assert_eq!(moving_client.session_id(), session);
     }
-    with_timeout(traveller.close()).await.unwrap();
+    with_timeout(moving_client.close()).await.unwrap();
     for other in &clients {
         eventually("its node goes with it", WAIT_TIMEOUT, async || {
             other.exists("/0").await.unwrap().is_none().then_some(())
@@ -65,42 +65,42 @@ async fn serve_together(kinds: &[Kind], observers: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_follows_a_leader_of_apache_zookeeper_and_observes_it() {
-    serve_together(&[Ours, Apache, Apache], 1).await;
+async fn our_follower_and_observer_serve_under_apache_leader() {
+    check_mixed_ensemble_serves(&[Ours, Apache, Apache], 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_leads_members_of_apache_zookeeper() {
-    serve_together(&[Apache, Apache, Ours], 0).await;
+async fn apache_followers_serve_under_our_leader() {
+    check_mixed_ensemble_serves(&[Apache, Apache, Ours], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn one_of_apache_zookeeper_leads_two_of_ours() {
-    serve_together(&[Ours, Ours, Apache], 0).await;
+async fn our_two_followers_serve_under_apache_leader() {
+    check_mixed_ensemble_serves(&[Ours, Ours, Apache], 0).await;
 }
 
 /// With one of Apache ZooKeeper among those who follow.
-const MOST_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
+const MOSTLY_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn a_leader_of_ours_that_is_killed_costs_our_clients_nothing() {
+async fn clients_stay_connected_when_our_leader_is_killed() {
     let apache = Distribution::from_env().unwrap();
-    guarantees::clients_stay_connected_when_leader_is_killed(Some(&apache), &MOST_OURS).await;
+    guarantees::clients_stay_connected_when_leader_is_killed(Some(&apache), &MOSTLY_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn a_silent_leader_of_ours_is_replaced() {
+async fn our_paused_leader_is_replaced() {
     let apache = Distribution::from_env().unwrap();
-    guarantees::paused_leader_is_replaced(Some(&apache), &MOST_OURS).await;
+    guarantees::paused_leader_is_replaced(Some(&apache), &MOSTLY_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn one_of_ours_without_its_disk_elects_none_of_apache_zookeeper() {
+async fn our_wiped_member_does_not_form_quorum_with_apache() {
     let apache = Distribution::from_env().unwrap();
     guarantees::wiped_member_does_not_form_quorum(Some(&apache), &[Apache, Ours, Ours]).await;
 }
@@ -108,7 +108,7 @@ async fn one_of_ours_without_its_disk_elects_none_of_apache_zookeeper() {
 /// Two of ours and one of Apache ZooKeeper: each leads once, and its clients and those of the others write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn each_of_three_leads_in_turn() {
+async fn leadership_rotates_through_mixed_ensemble() {
     let apache = Distribution::from_env().unwrap();
     let kinds = [Ours, Apache, Ours];
     let mut ensemble = MixedEnsemble::start(Some(&apache), &kinds, 0).await;
@@ -136,7 +136,7 @@ async fn each_of_three_leads_in_turn() {
             let path = format!("/all/{next}-{member}");
             client.create(path, "").await.unwrap();
         }
-        are_equal(&ensemble).await;
+        assert_trees_equal(&ensemble).await;
         leader = next;
     }
 }
@@ -144,7 +144,7 @@ async fn each_of_three_leads_in_turn() {
 /// Members of Apache ZooKeeper that change their list of members go on alone: ours does not know who belongs to them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
+async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::prepare("reconfigEnabled=true", Some(&apache), 3, 0);
     for member in [0, 1] {
@@ -176,7 +176,7 @@ async fn ours_keeps_out_of_an_ensemble_that_changes_its_members() {
 }
 
 /// All members have the same nodes, with all of their Stats and access lists.
-async fn are_equal(ensemble: &MixedEnsemble) {
+async fn assert_trees_equal(ensemble: &MixedEnsemble) {
     let mut first = None;
     for member in 0..3 {
         let reader = Client::connect(ensemble.addr(member)).await.unwrap();
@@ -193,7 +193,7 @@ async fn are_equal(ensemble: &MixedEnsemble) {
 }
 
 /// The first member is away, and then comes with an empty disk. The last one leads.
-async fn catches_up(learner: Kind, others: Kind) {
+async fn check_learner_catches_up(learner: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[learner, others, others], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
@@ -216,8 +216,8 @@ async fn catches_up(learner: Kind, others: Kind) {
         }
         ensemble.start_member(0, learner).await;
         ensemble.wait_all_serving().await;
-        are_equal(&ensemble).await;
-        let (member, told) = match (learner, is_wiped) {
+        assert_trees_equal(&ensemble).await;
+        let (member, expected) = match (learner, is_wiped) {
             (Apache, false) => (0, "Getting a diff from the leader"),
             // Our leader has all of it in its log.
             (Apache, true) => (0, "Getting a diff from the leader"),
@@ -225,26 +225,26 @@ async fn catches_up(learner: Kind, others: Kind) {
             (_, true) => (2, "Sending snapshot"),
         };
         let log = ensemble.log(member);
-        assert!(log.contains(told), "nobody says {told:?}:\n{log}");
+        assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_is_given_what_it_lacks_by_apache_zookeeper() {
-    catches_up(Ours, Apache).await;
+async fn our_learner_catches_up_from_apache_leader() {
+    check_learner_catches_up(Ours, Apache).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_gives_apache_zookeeper_what_it_lacks() {
-    catches_up(Apache, Ours).await;
+async fn apache_learner_catches_up_from_our_leader() {
+    check_learner_catches_up(Apache, Ours).await;
 }
 
 /// A leader of ours whose log does not reach back to what the learner has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_sends_apache_zookeeper_an_image() {
+async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
     let apache = Distribution::from_env().unwrap();
     // What is old is removed when a member starts.
     let settings = "snapCount=20\nautopurge.purgeInterval=1\nautopurge.snapRetainCount=3\n";
@@ -270,15 +270,16 @@ async fn ours_sends_apache_zookeeper_an_image() {
     }
     ensemble.start_member(0, Apache).await;
     ensemble.wait_all_serving().await;
-    are_equal(&ensemble).await;
-    let (log, told) = (ensemble.log(0), "Getting a snapshot from leader");
-    assert!(log.contains(told), "nobody says {told:?}:\n{log}");
+    assert_trees_equal(&ensemble).await;
+    let (log, expected) = (ensemble.log(0), "Getting a snapshot from leader");
+    assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
 }
 
 /// The last member leads, and writes what nobody else has before it is killed. The others go on without that.
-async fn forgets_its_tail(former: Kind, others: Kind) {
+async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
-    let mut ensemble = MixedEnsemble::start(Some(&apache), &[others, others, former], 0).await;
+    let mut ensemble =
+        MixedEnsemble::start(Some(&apache), &[others, others, former_leader], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     for member in [0, 1] {
@@ -308,39 +309,39 @@ async fn forgets_its_tail(former: Kind, others: Kind) {
         ensemble.start_member(member, others).await;
     }
     assert_eq!(ensemble.wait_all_serving().await, 1);
-    ensemble.start_member(2, former).await;
+    ensemble.start_member(2, former_leader).await;
     ensemble.wait_all_serving().await;
-    match former {
+    match former_leader {
         Apache => {
             let log = ensemble.log(2);
-            let told = "Truncating log to get in sync with the leader";
-            assert!(log.contains(told), "nobody says {told:?}:\n{log}");
+            let expected = "Truncating log to get in sync with the leader";
+            assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
         }
         // A leader of Apache ZooKeeper says when it sends anything else.
         _ => assert!(!ensemble.log(1).contains("Sending snapshot")),
     }
-    are_equal(&ensemble).await;
+    assert_trees_equal(&ensemble).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     assert!(client.exists("/all/tail").await.unwrap().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn ours_forgets_what_members_of_apache_zookeeper_never_had() {
-    forgets_its_tail(Ours, Apache).await;
+async fn our_member_truncates_uncommitted_tail_under_apache_leader() {
+    check_uncommitted_tail_is_truncated(Ours, Apache).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn apache_zookeeper_forgets_what_ours_never_had() {
-    forgets_its_tail(Apache, Ours).await;
+async fn apache_member_truncates_uncommitted_tail_under_our_leader() {
+    check_uncommitted_tail_is_truncated(Apache, Ours).await;
 }
 
 /// Writes all the time, and remembers what was acknowledged.
-async fn write(client: Client, ends: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
+async fn write_until_stopped(client: Client, stop: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
     let mut written = BTreeMap::new();
     for number in 0.. {
-        if ends.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             break;
         }
         match client.create(format!("/all/{number}"), "").await {
@@ -357,7 +358,7 @@ async fn write(client: Client, ends: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
 /// One member after the other becomes one of ours on the same data, and then one of Apache ZooKeeper again, while a client writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
+async fn rolling_migration_from_apache_and_back_loses_no_writes() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Apache; 3], 0).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
@@ -365,8 +366,8 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
     client.create("/all", "").await.unwrap();
     let create = client.create("/mine", "").mode(CreateMode::Ephemeral);
     create.await.unwrap();
-    let ends = Arc::new(AtomicBool::new(false));
-    let writing = tokio::spawn(write(client.clone(), Arc::clone(&ends)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let writing = tokio::spawn(write_until_stopped(client.clone(), Arc::clone(&stop)));
     for kind in [Ours, Apache] {
         for member in 0..3 {
             ensemble.kill(member).await;
@@ -376,7 +377,7 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
             ensemble.wait_all_serving().await;
         }
     }
-    ends.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let written = with_timeout(writing).await.unwrap();
     assert_eq!(client.session_id(), session, "the session is the first one");
     assert!(client.exists("/mine").await.unwrap().is_some());
@@ -385,17 +386,17 @@ async fn an_ensemble_changes_its_program_and_back_without_losing_anything() {
         reader.sync("/").await.unwrap();
         let names = reader.get_children("/all").await.unwrap().names;
         for (number, is_acknowledged) in &written {
-            let is_there = names.contains(&number.to_string());
-            assert!(is_there || !is_acknowledged, "{number} at member {member}");
+            let exists = names.contains(&number.to_string());
+            assert!(exists || !is_acknowledged, "{number} at member {member}");
         }
     }
-    are_equal(&ensemble).await;
+    assert_trees_equal(&ensemble).await;
 }
 
 /// Apache ZooKeeper sends these rejections ahead of the replies to earlier requests.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn early_rejections_do_not_break_the_connection() {
+async fn out_of_order_rejections_do_not_break_connection() {
     let apache = Distribution::from_env().unwrap();
     let settings = "enableEagerACLCheck=true\nreadonlymode.enabled=true\nlocalSessionsEnabled=true";
     let mut ensemble = MixedEnsemble::prepare(settings, Some(&apache), 2, 0);
@@ -432,7 +433,7 @@ async fn early_rejections_do_not_break_the_connection() {
 /// Apache's leader does not log session moves, so our follower must close what it cannot verify.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn old_connections_are_fenced_under_an_apache_leader() {
+async fn old_connections_are_fenced_under_apache_leader() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Ours, Apache], 0).await;
     for to in 0..2 {
@@ -446,7 +447,7 @@ async fn old_connections_are_fenced_under_an_apache_leader() {
 
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
+async fn old_connections_are_fenced_after_move_to_apache_follower() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
     fencing::delayed_handshake_with_pipelined_write(&ensemble, 1).await;
@@ -455,7 +456,7 @@ async fn old_connections_are_fenced_after_a_move_to_an_apache_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn lock_holders_stop_in_time_when_partitioned_with_an_apache_server() {
+async fn lock_holders_stop_in_time_when_partitioned_with_apache_server() {
     let apache = Distribution::from_env().unwrap();
     for tick_ms in [400, 1000] {
         partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;
@@ -464,7 +465,7 @@ async fn lock_holders_stop_in_time_when_partitioned_with_an_apache_server() {
 
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn work_survives_a_rolling_restart_of_apache_but_not_a_lost_quorum() {
+async fn work_survives_apache_rolling_restart_but_not_quorum_loss() {
     let apache = Distribution::from_env().unwrap();
     partitions::work_survives_rolling_restart_but_not_quorum_loss(Some(&apache), Apache).await;
 }

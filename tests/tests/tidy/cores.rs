@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{files, none, product_code, read};
+use super::{assert_no_violations, find_files, product_code, read};
 
 /// Folders and files that decide and do not act.
 const CORES: [&str; 7] = [
@@ -38,29 +38,29 @@ const FORBIDDEN_IN_CORES: [(&str, &str); 18] = [
 ];
 
 #[test]
-fn cores_only_decide() {
-    let mut offences = Vec::new();
-    for path in CORES.iter().flat_map(|core| files(core, &[".rs"])) {
+fn cores_have_no_side_effects() {
+    let mut violations = Vec::new();
+    for path in CORES.iter().flat_map(|core| find_files(core, &[".rs"])) {
         for (number, line) in product_code(&read(&path)).lines().enumerate() {
-            for (word, what) in FORBIDDEN_IN_CORES {
-                if line.contains(word) {
-                    offences.push(format!("{path}:{}: `{word}` is {what}", number + 1));
+            for (pattern, category) in FORBIDDEN_IN_CORES {
+                if line.contains(pattern) {
+                    violations.push(format!("{path}:{}: `{pattern}` is {category}", number + 1));
                 }
             }
         }
     }
-    none(
+    assert_no_violations(
         "a core has no I/O, clock, spawn, lock or global state",
-        &offences,
+        &violations,
     );
 }
 
 #[test]
-fn fs_k1_neither_client_nor_recipes_read_the_wall_clock() {
-    let mut offences = Vec::new();
-    for path in files("zk-client/src", &[".rs"])
+fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
+    let mut violations = Vec::new();
+    for path in find_files("zk-client/src", &[".rs"])
         .into_iter()
-        .chain(files("zk-recipes/src", &[".rs"]))
+        .chain(find_files("zk-recipes/src", &[".rs"]))
         // It says how old a node is, for people to read.
         .filter(|path| path != "zk-recipes/src/participant.rs")
         // So does the registration of an instance.
@@ -70,42 +70,42 @@ fn fs_k1_neither_client_nor_recipes_read_the_wall_clock() {
     {
         for clock in ["SystemTime", "UNIX_EPOCH"] {
             if read(&path).contains(clock) {
-                offences.push(format!("{path}: `{clock}`"));
+                violations.push(format!("{path}: `{clock}`"));
             }
         }
     }
-    none(
+    assert_no_violations(
         "a session's life is told by a clock that does not jump",
-        &offences,
+        &violations,
     );
 }
 
 #[test]
-fn cores_iterate_no_hash_table() {
-    let mut offences = Vec::new();
-    for path in CORES.iter().flat_map(|core| files(core, &[".rs"])) {
+fn cores_do_not_iterate_over_hash_tables() {
+    let mut violations = Vec::new();
+    for path in CORES.iter().flat_map(|core| find_files(core, &[".rs"])) {
         let source = read(&path);
         let lines: Vec<_> = source.lines().collect();
-        for (number, what) in hash_iterations(&product_code(&source)) {
+        for (number, description) in find_hash_iterations(&product_code(&source)) {
             let above = number.checked_sub(2).and_then(|above| lines.get(above));
-            if !above.is_some_and(|above| above.contains(ANY_ORDER)) {
-                offences.push(format!("{path}:{number}: {what}"));
+            if !above.is_some_and(|above| above.contains(ANY_ORDER_MARKER)) {
+                violations.push(format!("{path}:{number}: {description}"));
             }
         }
     }
-    none(
+    assert_no_violations(
         "the order of a hash table may decide nothing: look up in it, iterate a BTreeMap or a Vec, \
          or say above the line why any order does (`tidy: any order`)",
-        &offences,
+        &violations,
     );
 }
 
 /// In a comment above a line that iterates a hash table, with the reason.
-const ANY_ORDER: &str = "tidy: any order";
+const ANY_ORDER_MARKER: &str = "tidy: any order";
 
 /// Lines that iterate something declared as a hash map, set or table in the same source.
-fn hash_iterations(code: &str) -> Vec<(usize, String)> {
-    const ALL: [&str; 7] = [
+fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
+    const ITERATION_METHODS: [&str; 7] = [
         ".iter()",
         ".iter_mut()",
         ".keys()",
@@ -125,22 +125,25 @@ fn hash_iterations(code: &str) -> Vec<(usize, String)> {
     // As they are written where they are used: `.name` for a field, `name` for a variable.
     let mut names = BTreeSet::new();
     for line in code.lines() {
-        let Some(at) = types.iter().filter_map(|name| line.find(name)).min() else {
+        let Some(index) = types.iter().filter_map(|name| line.find(name)).min() else {
             continue;
         };
         // `name: HashMap<..>` or `let name = HashMap::..`
-        let Some((before, _)) = line[..at].rsplit_once([':', '=']).filter(|(_, between)| {
-            between
-                .trim_start()
-                .chars()
-                .all(|char| char.is_lowercase() || ":_&' ".contains(char))
-        }) else {
+        let Some((before, _)) = line[..index]
+            .rsplit_once([':', '='])
+            .filter(|(_, between)| {
+                between
+                    .trim_start()
+                    .chars()
+                    .all(|ch| ch.is_lowercase() || ":_&' ".contains(ch))
+            })
+        else {
             continue;
         };
         let before = before.trim_end_matches([':', ' ']);
         let start = before
-            .rfind(|char: char| !(char.is_alphanumeric() || char == '_'))
-            .map_or(0, |at| at + 1);
+            .rfind(|ch: char| !(ch.is_alphanumeric() || ch == '_'))
+            .map_or(0, |index| index + 1);
         let name = &before[start..];
         if name.is_empty() || name.starts_with(char::is_uppercase) {
             continue;
@@ -155,20 +158,21 @@ fn hash_iterations(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (number, line) in code.lines().enumerate() {
         for name in &names {
-            let called = ALL
+            let called = ITERATION_METHODS
                 .iter()
-                .find(|all| is_word(line, name, &format!("{name}{all}")));
-            let looped = line.split_once(" in ").is_some_and(|(start, over)| {
-                let over = over
+                .find(|method| contains_use(line, name, &format!("{name}{method}")));
+            let looped = line.split_once(" in ").is_some_and(|(start, iterable)| {
+                let iterable = iterable
                     .trim_end_matches(['{', ' ', '}'])
                     .trim_start_matches(['&', ' ']);
-                let over = over.strip_prefix("mut ").unwrap_or(over);
-                let field =
-                    name.starts_with('.') && over.ends_with(name.as_str()) && !over.contains('(');
-                start.trim_start().starts_with("for ") && (over == name || field)
+                let iterable = iterable.strip_prefix("mut ").unwrap_or(iterable);
+                let field = name.starts_with('.')
+                    && iterable.ends_with(name.as_str())
+                    && !iterable.contains('(');
+                start.trim_start().starts_with("for ") && (iterable == name || field)
             });
-            if let Some(all) = called {
-                found.push((number + 1, format!("`{name}{all}`")));
+            if let Some(method) = called {
+                found.push((number + 1, format!("`{name}{method}`")));
             } else if looped {
                 found.push((number + 1, format!("a loop over `{name}`")));
             }
@@ -178,15 +182,15 @@ fn hash_iterations(code: &str) -> Vec<(usize, String)> {
 }
 
 /// Whether `text`, which begins with `name`, stands in the line without being the end of a longer name.
-fn is_word(line: &str, name: &str, text: &str) -> bool {
-    line.match_indices(text).any(|(at, _)| {
+fn contains_use(line: &str, name: &str, text: &str) -> bool {
+    line.match_indices(text).any(|(index, _)| {
         name.starts_with('.')
-            || !line[..at].ends_with(|char: char| char.is_alphanumeric() || "_.".contains(char))
+            || !line[..index].ends_with(|ch: char| ch.is_alphanumeric() || "_.".contains(ch))
     })
 }
 
 #[test]
-fn the_search_for_hash_iteration_finds_it() {
+fn hash_iteration_lint_flags_only_hash_tables() {
     let code = "struct A { index: HashMap<u32, u32>, list: Vec<u32> }\n\
                 fn f(&self) { self.index.get(&1); self.list.iter(); }\n\
                 fn g(&self) { self.index.values().sum() }\n\
@@ -196,7 +200,7 @@ fn the_search_for_hash_iteration_finds_it() {
                 for x in seen { }\n\
                 }\n\
                 fn j(index: &[u32]) { index.iter() }\n";
-    let lines: Vec<_> = hash_iterations(code)
+    let lines: Vec<_> = find_hash_iterations(code)
         .into_iter()
         .map(|(line, _)| line)
         .collect();

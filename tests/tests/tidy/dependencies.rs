@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use super::{files, has_own_package, members, none, read, root};
+use super::{
+    assert_no_violations, find_files, is_in_nested_package, read, workspace_members, workspace_root,
+};
 
 /// Crates that may not enter the lock file: unmaintained, with an advisory, or replaced by something smaller.
-const BANNED: [&str; 7] = [
+const BANNED_CRATES: [&str; 7] = [
     "backoff",
     "im",
     "sized-chunks",
@@ -18,10 +20,10 @@ const BANNED: [&str; 7] = [
 ];
 
 /// Whether a version is banned.
-type Test = fn(Version) -> bool;
+type VersionPredicate = fn(Version) -> bool;
 
 /// Crates that may not be older, or not be newer, than a version.
-const BANNED_VERSIONS: [(&str, Test, &str); 3] = [
+const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
     (
         "rustls",
         |version| version < Version(0, 23, 45),
@@ -40,7 +42,7 @@ const BANNED_VERSIONS: [(&str, Test, &str); 3] = [
 ];
 
 /// Which of our crates may stand in a crate's dependencies, tests included.
-const DIRECTIONS: [(&str, &[&str]); 5] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("zk-proto", &[]),
     ("zk-zab", &["zk-proto"]),
     ("zk-client", &["zk-proto", "testkit", "zk-server-lite"]),
@@ -64,14 +66,15 @@ const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
 struct Version(u64, u64, u64);
 
 #[test]
-fn crates_depend_in_one_direction() {
-    let ours = members();
-    let mut offences = Vec::new();
-    for (name, allowed) in DIRECTIONS {
-        for dependency in dependencies(&read(&format!("{name}/Cargo.toml"))).into_keys() {
-            let itself = dependency == name;
-            if ours.contains(&dependency) && !itself && !allowed.contains(&dependency.as_str()) {
-                offences.push(format!("{name} depends on {dependency}"));
+fn workspace_dependencies_follow_layering() {
+    let members = workspace_members();
+    let mut violations = Vec::new();
+    for (name, allowed) in ALLOWED_DEPENDENCIES {
+        for dependency in parse_dependencies(&read(&format!("{name}/Cargo.toml"))).into_keys() {
+            let is_self = dependency == name;
+            if members.contains(&dependency) && !is_self && !allowed.contains(&dependency.as_str())
+            {
+                violations.push(format!("{name} depends on {dependency}"));
             }
         }
     }
@@ -79,24 +82,24 @@ fn crates_depend_in_one_direction() {
     for name in ["zk-client", "zk-recipes"] {
         let manifest = read(&format!("{name}/Cargo.toml"));
         let product = manifest.split("[dev-dependencies]").next().unwrap();
-        if dependencies(product).contains_key("zk-server-lite") {
-            offences.push(format!("{name} depends on zk-server-lite"));
+        if parse_dependencies(product).contains_key("zk-server-lite") {
+            violations.push(format!("{name} depends on zk-server-lite"));
         }
     }
-    none(
+    assert_no_violations(
         "zk-proto <- zk-client <- zk-recipes, zk-proto <- zk-zab <- zk-server-lite",
-        &offences,
+        &violations,
     );
 }
 
 /// Name and line of every dependency of a manifest, of all kinds.
-fn dependencies(manifest: &str) -> BTreeMap<String, String> {
-    let mut inside = false;
+fn parse_dependencies(manifest: &str) -> BTreeMap<String, String> {
+    let mut in_dependencies = false;
     let mut found = BTreeMap::new();
     for line in manifest.lines() {
         if line.starts_with('[') {
-            inside = line.trim_end().ends_with("dependencies]");
-        } else if inside
+            in_dependencies = line.trim_end().ends_with("dependencies]");
+        } else if in_dependencies
             && !line.starts_with('#')
             && let Some((name, value)) = line.split_once('=')
         {
@@ -107,49 +110,49 @@ fn dependencies(manifest: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn what_a_manifest_names_is_used() {
-    let mut offences = Vec::new();
-    for member in members() {
-        let sources: Vec<_> = files(&member, &[".rs"])
+fn declared_dependencies_are_used() {
+    let mut violations = Vec::new();
+    for member in workspace_members() {
+        let sources: Vec<_> = find_files(&member, &[".rs"])
             .into_iter()
-            .filter(|path| !has_own_package(&member, path))
+            .filter(|path| !is_in_nested_package(&member, path))
             .map(|path| read(&path))
             .collect();
-        for name in dependencies(&read(&format!("{member}/Cargo.toml"))).into_keys() {
+        for name in parse_dependencies(&read(&format!("{member}/Cargo.toml"))).into_keys() {
             let name = name.replace('-', "_");
             let used = |line: &str| {
                 let code = line.trim_start();
                 // Examples in pages count: they are compiled.
-                let is_code = ["///", "//!"].iter().any(|page| code.starts_with(page))
+                let is_code = ["///", "//!"].iter().any(|marker| code.starts_with(marker))
                     || !code.starts_with("//");
                 is_code && line.contains(&format!("{name}::"))
                     || code.starts_with(&format!("use {name} "))
             };
             if !sources.iter().any(|source| source.lines().any(used)) {
-                offences.push(format!("{member} names {name} and does not use it"));
+                violations.push(format!("{member} names {name} and does not use it"));
             }
         }
     }
-    none("no dependency without a use", &offences);
+    assert_no_violations("no dependency without a use", &violations);
 }
 
 #[test]
-fn versions_and_lints_stand_in_the_workspace() {
-    let mut offences = Vec::new();
-    for member in members() {
+fn members_inherit_workspace_versions_and_lints() {
+    let mut violations = Vec::new();
+    for member in workspace_members() {
         let manifest = read(&format!("{member}/Cargo.toml"));
-        for (name, value) in dependencies(&manifest) {
+        for (name, value) in parse_dependencies(&manifest) {
             // A crate whose own tests ask for a feature of it names itself by path: a version would be looked for in the registry.
-            let is_itself = name == member && value.contains("path = \".\"");
-            if !value.contains("workspace = true") && !is_itself {
-                offences.push(format!("{member}: {name} = {value}"));
+            let is_self = name == member && value.contains("path = \".\"");
+            if !value.contains("workspace = true") && !is_self {
+                violations.push(format!("{member}: {name} = {value}"));
             }
         }
         if !manifest.contains("[lints]\nworkspace = true") {
-            offences.push(format!("{member}: does not take the workspace's lints"));
+            violations.push(format!("{member}: does not take the workspace's lints"));
         }
     }
-    none("`workspace = true`", &offences);
+    assert_no_violations("`workspace = true`", &violations);
 }
 
 /// The workspace's profile is that of `zk-server`; whoever embeds the library decides for the whole program.
@@ -162,7 +165,7 @@ fn fs_m16_release_builds_check_for_overflow() {
 }
 
 /// The packages of the lock file: name, version, dependencies.
-fn locked() -> Vec<(String, Version, Vec<String>)> {
+fn locked_packages() -> Vec<(String, Version, Vec<String>)> {
     let lock = read("Cargo.lock");
     let packages = lock.split("[[package]]").skip(1);
     packages
@@ -179,7 +182,7 @@ fn locked() -> Vec<(String, Version, Vec<String>)> {
                 .split(['.', '-', '+'])
                 .map_while(|number| number.parse().ok())
                 .collect();
-            let number = |at: usize| numbers.get(at).copied().unwrap_or(0);
+            let number = |index: usize| numbers.get(index).copied().unwrap_or(0);
             let dependencies = package.lines().filter_map(|line| {
                 let name = line.strip_prefix(" \"")?.trim_end_matches("\",");
                 Some(name.split(' ').next().unwrap_or_default().to_owned())
@@ -194,16 +197,16 @@ fn locked() -> Vec<(String, Version, Vec<String>)> {
 }
 
 #[test]
-fn no_banned_crate_is_locked() {
-    let mut offences = Vec::new();
-    let locked = locked();
-    for (name, version, dependencies) in &locked {
-        if BANNED.contains(&name.as_str()) || name.starts_with("openssl") {
-            offences.push(format!("{name} is banned"));
+fn lockfile_has_no_banned_crates() {
+    let mut violations = Vec::new();
+    let packages = locked_packages();
+    for (name, version, dependencies) in &packages {
+        if BANNED_CRATES.contains(&name.as_str()) || name.starts_with("openssl") {
+            violations.push(format!("{name} is banned"));
         }
-        for (banned, is_banned, why) in BANNED_VERSIONS {
+        for (banned, is_banned, reason) in BANNED_VERSIONS {
             if name == banned && is_banned(*version) {
-                offences.push(format!("{name}: {why}"));
+                violations.push(format!("{name}: {reason}"));
             }
         }
         // `tracing-subscriber` needs it. `x509-parser` is optional and never built.
@@ -212,10 +215,10 @@ fn no_banned_crate_is_locked() {
             .any(|dependency| dependency == "lazy_static")
             && !["sharded-slab", "x509-parser"].contains(&name.as_str())
         {
-            offences.push(format!("{name} uses lazy_static"));
+            violations.push(format!("{name} uses lazy_static"));
         }
     }
-    none("see deny.toml and dependencies", &offences);
+    assert_no_violations("see deny.toml and dependencies", &violations);
 }
 
 /// The packages that are compiled, a line each: name and version.
@@ -224,11 +227,11 @@ fn cargo_tree(options: &[&str]) -> String {
         .args(["tree", "--locked", "--offline", "--prefix", "none"])
         .args(["--format", "{p}"])
         .args(options)
-        .current_dir(root())
+        .current_dir(workspace_root())
         .output()
         .unwrap();
-    let words = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "cargo tree: {words}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "cargo tree: {stderr}");
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -238,8 +241,8 @@ fn no_crate_is_compiled_in_two_versions() {
     let tree = cargo_tree(&["--workspace", "-e", "normal,build,dev"]);
     let mut versions = BTreeMap::<_, BTreeSet<_>>::new();
     for package in tree.lines() {
-        let mut words = package.split(' ');
-        if let (Some(name), Some(version)) = (words.next(), words.next()) {
+        let mut fields = package.split(' ');
+        if let (Some(name), Some(version)) = (fields.next(), fields.next()) {
             versions.entry(name).or_default().insert(version);
         }
     }
@@ -251,22 +254,22 @@ fn no_crate_is_compiled_in_two_versions() {
 }
 
 #[test]
-fn dependency_trees_stay_within_their_limits() {
-    let ours = members();
-    let mut offences = Vec::new();
+fn dependency_trees_stay_within_limits() {
+    let members = workspace_members();
+    let mut violations = Vec::new();
     for (name, features, limit) in TREE_LIMITS {
         let text = cargo_tree(&[&["-e", "normal", "-p", name], features].concat());
         let tree: BTreeSet<_> = text
             .lines()
             .filter_map(|line| line.split(' ').next())
-            .filter(|name| !name.is_empty() && !ours.iter().any(|ours| ours == name))
+            .filter(|name| !name.is_empty() && !members.iter().any(|member| member == name))
             .collect();
         if tree.len() > limit {
-            offences.push(format!(
+            violations.push(format!(
                 "{name} {features:?}: {} crates, limit {limit}: {tree:?}",
                 tree.len()
             ));
         }
     }
-    none("a dependency tree above its limit", &offences);
+    assert_no_violations("a dependency tree above its limit", &violations);
 }

@@ -2,44 +2,48 @@
 
 use std::collections::BTreeSet;
 
-use super::{files, members, none, read, root};
+use super::{assert_no_violations, find_files, read, workspace_members, workspace_root};
 
 /// Comments cite `client-protocol, 6.2`, `disk-formats, 5` and `fs C18`.
 #[test]
-fn citations_lead_to_the_reference() {
+fn citations_resolve_to_reference_docs() {
     let pages = ["client-protocol", "disk-formats", "quorum-protocol"]
         .map(|name| (name, read(&format!("docs/reference/{name}.md"))));
     let faults = read("docs/reference/faults.md");
-    // What follows `mark` in a line, each time, as far as it consists of `allowed`.
-    let cited = |line: &str, mark: &str, allowed: fn(char) -> bool| -> Vec<String> {
-        line.split(mark)
+    // What follows `marker` in a line, each time, as far as it consists of `allowed`.
+    let cited = |line: &str, marker: &str, allowed: fn(char) -> bool| -> Vec<String> {
+        line.split(marker)
             .skip(1)
             .map(|rest| rest.chars().take_while(|c| allowed(*c)).collect())
             .collect()
     };
-    let (mut count, mut offences) = (0, Vec::new());
-    for path in files(".", &[".rs"]) {
+    let (mut count, mut violations) = (0, Vec::new());
+    for path in find_files(".", &[".rs"]) {
         for (number, line) in read(&path).lines().enumerate() {
             if !line.trim_start().starts_with("//") {
                 continue;
             }
-            let mut offend = |what: String| offences.push(format!("{path}:{}: {what}", number + 1));
+            let mut report =
+                |citation: String| violations.push(format!("{path}:{}: {citation}", number + 1));
             for (name, page) in &pages {
                 for section in cited(line, &format!("{name}, "), |c| {
                     c.is_ascii_digit() || c == '.'
                 }) {
                     let section = section.trim_end_matches('.');
-                    let heads = [format!("\n## {section}. "), format!("\n### {section} ")];
+                    let headings = [format!("\n## {section}. "), format!("\n### {section} ")];
                     count += 1;
-                    if !heads.iter().any(|head| page.contains(head.as_str())) {
-                        offend(format!("{name}, {section}"));
+                    if !headings
+                        .iter()
+                        .any(|heading| page.contains(heading.as_str()))
+                    {
+                        report(format!("{name}, {section}"));
                     }
                 }
             }
             for fault in cited(line, "(fs ", |c| c.is_ascii_alphanumeric()) {
                 count += 1;
                 if !faults.contains(&format!("\n| {fault} |")) {
-                    offend(format!("fs {fault}"));
+                    report(format!("fs {fault}"));
                 }
             }
         }
@@ -48,44 +52,44 @@ fn citations_lead_to_the_reference() {
         count > 20,
         "{count} citations: the search does not find them"
     );
-    none("what is cited is in docs/reference", &offences);
+    assert_no_violations("what is cited is in docs/reference", &violations);
 }
 
 /// Links with a path, from the page that has them. Addresses and places within a page are not followed.
 #[test]
-fn links_of_the_documentation_lead_to_files() {
-    let (mut count, mut offences) = (0, Vec::new());
-    for page in files(".", &[".md"]) {
+fn markdown_links_point_to_existing_files() {
+    let (mut count, mut violations) = (0, Vec::new());
+    for page in find_files(".", &[".md"]) {
         // Without code, in which the same characters mean something else.
         let text: String = read(&page).split('`').step_by(2).collect();
-        let beside = root().join(&page).parent().unwrap().to_owned();
+        let dir = workspace_root().join(&page).parent().unwrap().to_owned();
         for link in text.split("](").skip(1) {
             let target = link.split([')', '#', ' ']).next().unwrap();
             if target.is_empty() || target.contains("://") {
                 continue;
             }
             count += 1;
-            if !beside.join(target).exists() {
-                offences.push(format!("{page}: {target}"));
+            if !dir.join(target).exists() {
+                violations.push(format!("{page}: {target}"));
             }
         }
     }
     assert!(count > 10, "{count} links: the search does not find them");
-    none("a link leads to a file", &offences);
+    assert_no_violations("a link leads to a file", &violations);
 }
 
 /// `Client::state` and the like, in the pages that are not compiled.
 #[test]
-fn methods_that_the_documentation_names_exist() {
-    let sources = members()
+fn methods_mentioned_in_markdown_exist() {
+    let sources = workspace_members()
         .into_iter()
-        .flat_map(|member| files(&member, &[".rs"]));
+        .flat_map(|member| find_files(&member, &[".rs"]));
     let sources: String = sources.map(|path| read(&path)).collect();
-    let (mut count, mut offences) = (0, Vec::new());
-    for page in files(".", &[".md"]) {
+    let (mut count, mut violations) = (0, Vec::new());
+    for page in find_files(".", &[".md"]) {
         let text = read(&page);
         let text = match page.contains("docs/from-") {
-            true => ours(&text),
+            true => last_table_columns(&text),
             false => text,
         };
         for code in text.split('`').skip(1).step_by(2) {
@@ -93,10 +97,7 @@ fn methods_that_the_documentation_names_exist() {
                 continue;
             };
             let method = method.split('(').next().unwrap();
-            let is_name = |name: &str| {
-                name.chars()
-                    .all(|char| char.is_alphanumeric() || char == '_')
-            };
+            let is_name = |name: &str| name.chars().all(|ch| ch.is_alphanumeric() || ch == '_');
             if !owner.starts_with(char::is_uppercase)
                 || !method.starts_with(char::is_lowercase)
                 || !is_name(owner)
@@ -108,23 +109,23 @@ fn methods_that_the_documentation_names_exist() {
             if !sources.contains(&format!("fn {method}("))
                 && !sources.contains(&format!("fn {method}<"))
             {
-                offences.push(format!("{page}: {owner}::{method}"));
+                violations.push(format!("{page}: {owner}::{method}"));
             }
         }
     }
     assert!(count > 10, "{count} methods: the search does not find them");
-    none("a method that a page names exists", &offences);
+    assert_no_violations("a method that a page names exists", &violations);
 }
 
 /// The last columns of the tables on a page for users of another library. The others name what that library has.
-fn ours(page: &str) -> String {
+fn last_table_columns(page: &str) -> String {
     let rows = page.lines().filter(|line| line.starts_with("| "));
     let last = rows.filter_map(|row| row.trim_end_matches(" |").rsplit(" | ").next());
     last.collect::<Vec<_>>().join("\n")
 }
 
 /// Names of others that these columns quote, and of programs and features.
-const QUOTED: [&str; 10] = [
+const EXTERNAL_NAMES: [&str; 10] = [
     "CuratorFramework",
     "CuratorZookeeperClient",
     "KazooRetry",
@@ -140,9 +141,11 @@ const QUOTED: [&str; 10] = [
 /// What the pages for users of other libraries say that there is here, as far as a word can be looked for: functions, fields, types and their
 /// variants.
 #[test]
-fn what_users_of_others_are_told_of_exists() {
+fn items_mentioned_in_migration_guides_exist() {
     let crates = ["zk-proto", "zk-client", "zk-recipes", "zk-server-lite"];
-    let sources = crates.iter().flat_map(|member| files(member, &[".rs"]));
+    let sources = crates
+        .iter()
+        .flat_map(|member| find_files(member, &[".rs"]));
     let sources: String = sources.map(|path| read(&path)).collect();
     let declared: BTreeSet<&str> = sources
         .lines()
@@ -160,46 +163,51 @@ fn what_users_of_others_are_told_of_exists() {
             let named = kinds.iter().find_map(|kind| line.strip_prefix(kind));
             // Otherwise the field of a struct, or a variant.
             let name = named.unwrap_or(line);
-            name.split(|char: char| !char.is_alphanumeric() && char != '_')
+            name.split(|ch: char| !ch.is_alphanumeric() && ch != '_')
                 .next()
         })
         .collect();
-    let (mut count, mut offences) = (0, Vec::new());
-    for page in files("docs", &[".md"]) {
+    let (mut count, mut violations) = (0, Vec::new());
+    for page in find_files("docs", &[".md"]) {
         if !page.starts_with("docs/from-") {
             continue;
         }
-        for code in ours(&read(&page)).split('`').skip(1).step_by(2) {
+        for code in last_table_columns(&read(&page))
+            .split('`')
+            .skip(1)
+            .step_by(2)
+        {
             // `client.multi().commit()` has two; `tokio::select!` is not ours.
             let path = code.split(['(', ' ', '!', '[']).next().unwrap();
-            let is_other = path.starts_with("tokio") || path.contains(['-', '.', '=', '*']);
-            if is_other || QUOTED.contains(&path) || is_javas(path) {
+            let is_external = path.starts_with("tokio") || path.contains(['-', '.', '=', '*']);
+            if is_external || EXTERNAL_NAMES.contains(&path) || is_java_name(path) {
                 continue;
             }
             for name in path.split("::").filter(|name| !name.is_empty()) {
                 count += 1;
                 if !declared.contains(name) {
-                    offences.push(format!("{page}: {name} in `{code}`"));
+                    violations.push(format!("{page}: {name} in `{code}`"));
                 }
             }
         }
     }
     assert!(count > 200, "{count} names: the search does not find them");
-    none("what a page says that there is exists", &offences);
+    assert_no_violations("what a page says that there is exists", &violations);
 }
 
 /// `lockPath`, or `CONNECTED`.
-fn is_javas(name: &str) -> bool {
-    let starts_small = name.starts_with(char::is_lowercase);
-    let has_great = name.contains(char::is_uppercase);
-    (starts_small && has_great && !name.contains("::")) || !name.contains(char::is_lowercase)
+fn is_java_name(name: &str) -> bool {
+    let starts_lowercase = name.starts_with(char::is_lowercase);
+    let has_uppercase = name.contains(char::is_uppercase);
+    (starts_lowercase && has_uppercase && !name.contains("::"))
+        || !name.contains(char::is_lowercase)
 }
 
 /// A program on a page for users of another library stands behind the link to its file, which a test runs.
 #[test]
-fn programs_on_pages_are_those_that_run() {
-    let (mut shown, mut offences) = (BTreeSet::new(), Vec::new());
-    for page in files("docs", &[".md"]) {
+fn migration_guide_listings_match_tested_programs() {
+    let (mut shown, mut violations) = (BTreeSet::new(), Vec::new());
+    for page in find_files("docs", &[".md"]) {
         let text = read(&page);
         let mut parts = text.split("```");
         while let (Some(before), Some(block)) = (parts.next(), parts.next()) {
@@ -212,17 +220,17 @@ fn programs_on_pages_are_those_that_run() {
             }
             let program = block.split_once('\n').unwrap().1;
             if program != read(file) {
-                offences.push(format!("{page} shows something else than {file}"));
+                violations.push(format!("{page} shows something else than {file}"));
             }
             shown.insert(file.to_owned());
         }
     }
-    let before = ["examples/before", "zk-bench/peers/examples"];
-    let all = before.iter().flat_map(|dir| files(dir, &[""]));
-    offences.extend(
+    let example_dirs = ["examples/before", "zk-bench/peers/examples"];
+    let all = example_dirs.iter().flat_map(|dir| find_files(dir, &[""]));
+    violations.extend(
         all.filter(|file| !shown.contains(file))
             .map(|file| format!("{file} is on no page")),
     );
     assert!(shown.len() > 8, "{shown:?}: the search does not find them");
-    none("a page shows the program that a test runs", &offences);
+    assert_no_violations("a page shows the program that a test runs", &violations);
 }

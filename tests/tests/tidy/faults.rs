@@ -1,35 +1,35 @@
 //! The faults of `docs/reference/faults.md` have their tests.
 
-use super::{files, none, read};
+use super::{assert_no_violations, find_files, read};
 
 /// Of the fault catalogue: those of a client's session, and of clocks as a client sees them.
 #[test]
-fn every_scenario_of_a_session_has_a_test() {
+fn every_session_fault_scenario_has_test() {
     let scenarios = (1..=18)
         .map(|number| format!("c{number}"))
         .chain(["k1", "k3"].map(str::to_owned));
-    have_tests(&["zk-client", "zk-recipes", "tests"], scenarios);
+    assert_scenarios_have_tests(&["zk-client", "zk-recipes", "tests"], scenarios);
 }
 
 /// Of the fault catalogue: those of a server that runs alone. Of a disk, of a clock as a server sees it, and of hostile
 /// clients; those of peers and of an admin port have no place here.
 #[test]
-fn every_scenario_of_a_server_has_a_test() {
+fn every_standalone_server_fault_scenario_has_test() {
     let disk = (1..=13).map(|number| format!("d{number}"));
     let hostile = (1..=11).chain([15, 16]).map(|number| format!("m{number}"));
     let scenarios = disk.chain(hostile).chain(["k2".to_owned()]);
-    have_tests(&["zk-proto", "zk-server-lite", "tests"], scenarios);
+    assert_scenarios_have_tests(&["zk-proto", "zk-server-lite", "tests"], scenarios);
 }
 
-fn have_tests(members: &[&str], scenarios: impl Iterator<Item = String>) {
+fn assert_scenarios_have_tests(members: &[&str], scenarios: impl Iterator<Item = String>) {
     let sources: Vec<_> = members
         .iter()
-        .flat_map(|member| files(member, &[".rs"]))
+        .flat_map(|member| find_files(member, &[".rs"]))
         .map(|path| read(&path))
         .collect();
-    let offences: Vec<_> = scenarios
+    let violations: Vec<_> = scenarios
         .map(|scenario| format!("fn fs_{scenario}_"))
         .filter(|name| !sources.iter().any(|source| source.contains(name)))
         .collect();
-    none("each has a test that is named after it", &offences);
+    assert_no_violations("each has a test that is named after it", &violations);
 }

@@ -27,7 +27,7 @@ mod faults;
 mod rules;
 mod sources;
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .unwrap()
@@ -35,8 +35,8 @@ fn root() -> PathBuf {
 }
 
 /// Every file below `dir` whose name ends in `.<extension>`, relative to the root, without build output.
-fn files(dir: &str, extensions: &[&str]) -> Vec<String> {
-    fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
+fn find_files(dir: &str, extensions: &[&str]) -> Vec<String> {
+    fn walk(dir: &Path, paths: &mut Vec<PathBuf>) {
         let Ok(entries) = fs::read_dir(dir) else {
             return;
         };
@@ -45,24 +45,24 @@ fn files(dir: &str, extensions: &[&str]) -> Vec<String> {
             let name = path.file_name().unwrap().to_string_lossy();
             if path.is_dir() {
                 if name != "target" && name != ".git" && !name.starts_with(".venv") {
-                    walk(&path, found);
+                    walk(&path, paths);
                 }
             } else {
-                found.push(path);
+                paths.push(path);
             }
         }
     }
-    let mut found = Vec::new();
-    let start = root().join(dir);
+    let mut paths = Vec::new();
+    let start = workspace_root().join(dir);
     if start.is_file() {
-        found.push(start);
+        paths.push(start);
     } else {
-        walk(&start, &mut found);
+        walk(&start, &mut paths);
     }
-    let mut names: Vec<_> = found
+    let mut names: Vec<_> = paths
         .iter()
         .map(|path| {
-            path.strip_prefix(root())
+            path.strip_prefix(workspace_root())
                 .unwrap()
                 .to_str()
                 .unwrap()
@@ -75,10 +75,10 @@ fn files(dir: &str, extensions: &[&str]) -> Vec<String> {
 }
 
 fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap()
+    fs::read_to_string(workspace_root().join(path)).unwrap()
 }
 
-fn members() -> Vec<String> {
+fn workspace_members() -> Vec<String> {
     let manifest = read("Cargo.toml");
     let line = manifest
         .lines()
@@ -99,22 +99,26 @@ fn product_code(source: &str) -> String {
             break;
         }
         let code = line.split("//").next().unwrap_or_default();
-        let outside: Vec<_> = code.split('"').step_by(2).collect();
-        lines.push(outside.join("\"\""));
+        let outside_strings: Vec<_> = code.split('"').step_by(2).collect();
+        lines.push(outside_strings.join("\"\""));
     }
     lines.join("\n")
 }
 
 #[track_caller]
-fn none(rule: &str, offences: &[String]) {
-    assert!(offences.is_empty(), "{rule}:\n  {}", offences.join("\n  "));
+fn assert_no_violations(rule: &str, violations: &[String]) {
+    assert!(
+        violations.is_empty(),
+        "{rule}:\n  {}",
+        violations.join("\n  ")
+    );
 }
 
 /// Whether a file belongs to a package below the member's, outside the workspace.
-fn has_own_package(member: &str, path: &str) -> bool {
-    let above = Path::new(path).ancestors().skip(1);
-    let between = above.take_while(|dir| *dir != Path::new(member));
-    between
+fn is_in_nested_package(member: &str, path: &str) -> bool {
+    let ancestors = Path::new(path).ancestors().skip(1);
+    let nested_dirs = ancestors.take_while(|dir| *dir != Path::new(member));
+    nested_dirs
         .into_iter()
-        .any(|dir| root().join(dir).join("Cargo.toml").exists())
+        .any(|dir| workspace_root().join(dir).join("Cargo.toml").exists())
 }

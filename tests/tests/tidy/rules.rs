@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{files, none, read};
+use super::{assert_no_violations, find_files, read};
 
 /// The rules that a text names: `H7`, or `h7` in a test's name.
-fn named(text: &str, letters: &str) -> BTreeSet<String> {
-    let words = text.split(|char: char| !char.is_ascii_alphanumeric());
+fn rule_tags(text: &str, letters: &str) -> BTreeSet<String> {
+    let words = text.split(|ch: char| !ch.is_ascii_alphanumeric());
     let is_rule = |word: &&str| {
         let (letter, number) = word.split_at_checked(1).unwrap_or_default();
         letters.contains(letter) && number.parse::<u8>().is_ok()
@@ -16,34 +16,36 @@ fn named(text: &str, letters: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn rules_of_the_ensemble_are_decided_and_tested() {
+fn quorum_protocol_rules_are_implemented_and_tested() {
     let page = read("docs/reference/quorum-protocol.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| "));
     let rows = rows.filter_map(|row| row.split(" |").next());
-    let rules: BTreeSet<_> = rows.flat_map(|first| named(first, "EPHWBQ")).collect();
+    let rules: BTreeSet<_> = rows.flat_map(|first| rule_tags(first, "EPHWBQ")).collect();
     assert!(rules.len() > 50, "the search finds {rules:?}");
 
-    let (mut decided, mut tested) = (BTreeSet::new(), BTreeSet::new());
-    for path in files("zk-zab", &[".rs"]) {
+    let (mut implemented, mut tested) = (BTreeSet::new(), BTreeSet::new());
+    for path in find_files("zk-zab", &[".rs"]) {
         let source = read(&path);
         let code = source.split("#[cfg(test)]").next().unwrap();
         if path.starts_with("zk-zab/src") && !path.ends_with("tests.rs") {
             let comments = code.lines().filter_map(|line| line.split_once("//"));
-            decided.extend(comments.flat_map(|(_, comment)| named(comment, "EPHWBQ")));
+            implemented.extend(comments.flat_map(|(_, comment)| rule_tags(comment, "EPHWBQ")));
         }
         let tests = source.split("#[test]").skip(1);
         let names = tests.filter_map(|test| test.split("fn ").nth(1)?.split('(').next());
-        tested.extend(names.flat_map(|name| named(name, "ephwbq")));
+        tested.extend(names.flat_map(|name| rule_tags(name, "ephwbq")));
     }
-    let not_in = |found: &BTreeSet<String>, what: &str| -> Vec<_> {
+    let missing_from = |found: &BTreeSet<String>, place: &str| -> Vec<_> {
         let missing = rules.difference(found);
         missing
-            .map(|rule| format!("{rule} is not {what}"))
+            .map(|rule| format!("{rule} is not {place}"))
             .collect()
     };
-    let mut offences = not_in(&decided, "in the code");
-    offences.extend(not_in(&tested, "in a test's name"));
-    let unknown = decided.union(&tested).filter(|rule| !rules.contains(*rule));
-    offences.extend(unknown.map(|rule| format!("{rule} is not on the page")));
-    none("every rule has its place and its test", &offences);
+    let mut violations = missing_from(&implemented, "in the code");
+    violations.extend(missing_from(&tested, "in a test's name"));
+    let unknown = implemented
+        .union(&tested)
+        .filter(|rule| !rules.contains(*rule));
+    violations.extend(unknown.map(|rule| format!("{rule} is not on the page")));
+    assert_no_violations("every rule has its place and its test", &violations);
 }

@@ -3,49 +3,55 @@
 use std::fs;
 use std::path::Path;
 
-use super::{files, has_own_package, members, none, read, root};
+use super::{
+    assert_no_violations, find_files, is_in_nested_package, read, workspace_members, workspace_root,
+};
 
 #[test]
-fn every_file_has_its_page() {
-    let all = members()
+fn every_source_file_has_module_docs() {
+    let all = workspace_members()
         .into_iter()
-        .flat_map(|member| files(&member, &[".rs"]));
-    let offences: Vec<_> = all.filter(|path| !read(path).starts_with("//!")).collect();
-    none(
+        .flat_map(|member| find_files(&member, &[".rs"]));
+    let violations: Vec<_> = all.filter(|path| !read(path).starts_with("//!")).collect();
+    assert_no_violations(
         "the first lines say what a file is about (`//!`)",
-        &offences,
+        &violations,
     );
 }
 
 #[test]
-fn no_file_is_an_orphan() {
-    let mut offences = Vec::new();
-    for member in members() {
+fn every_source_file_is_in_module_tree() {
+    let mut violations = Vec::new();
+    for member in workspace_members() {
         let manifest = read(&format!("{member}/Cargo.toml"));
-        let sources = files(&member, &[".rs"]);
-        let by_path: String = sources.iter().map(|path| read(path)).collect();
-        let by_path: Vec<_> = by_path
+        let sources = find_files(&member, &[".rs"]);
+        let all_code: String = sources.iter().map(|path| read(path)).collect();
+        let path_attributes: Vec<_> = all_code
             .lines()
             .filter(|line| line.contains("#[path = "))
             .collect();
         for path in &sources {
-            let inside = path.strip_prefix(&format!("{member}/")).unwrap();
+            let relative_path = path.strip_prefix(&format!("{member}/")).unwrap();
             let file = Path::new(path).file_name().unwrap().to_str().unwrap();
-            let named = manifest.contains(&format!("\"{inside}\""))
-                || by_path
+            let has_explicit_path = manifest.contains(&format!("\"{relative_path}\""))
+                || path_attributes
                     .iter()
                     .any(|line| line.contains(&format!("{file}\"")));
-            if !is_root(inside) && !named && !is_declared(path) && !has_own_package(&member, path) {
-                offences.push(path.clone());
+            if !is_crate_root(relative_path)
+                && !has_explicit_path
+                && !is_declared(path)
+                && !is_in_nested_package(&member, path)
+            {
+                violations.push(path.clone());
             }
         }
     }
-    none("some file must declare it with `mod`", &offences);
+    assert_no_violations("some file must declare it with `mod`", &violations);
 }
 
 /// Files that cargo finds by itself.
-fn is_root(inside: &str) -> bool {
-    let parts: Vec<_> = inside.split('/').collect();
+fn is_crate_root(relative_path: &str) -> bool {
+    let parts: Vec<_> = relative_path.split('/').collect();
     matches!(
         parts.as_slice(),
         ["src", "lib.rs" | "main.rs"]
@@ -76,7 +82,7 @@ fn is_declared(path: &str) -> bool {
         dir.with_extension("rs"),
     ];
     // A module of an integration test or a binary is declared by a file beside its folder.
-    if let Ok(entries) = fs::read_dir(root().join(dir)) {
+    if let Ok(entries) = fs::read_dir(workspace_root().join(dir)) {
         parents.extend(
             entries
                 .map(|entry| entry.unwrap().path())
@@ -84,7 +90,7 @@ fn is_declared(path: &str) -> bool {
         );
     }
     parents.iter().any(|parent| {
-        fs::read_to_string(root().join(parent)).is_ok_and(|source| {
+        fs::read_to_string(workspace_root().join(parent)).is_ok_and(|source| {
             source.lines().any(|line| {
                 let line = line.trim_start();
                 let line = line.strip_prefix("pub").map_or(line, |rest| {
@@ -100,7 +106,7 @@ fn is_declared(path: &str) -> bool {
 }
 
 #[test]
-fn nothing_names_one_machine() {
+fn files_contain_no_machine_specific_paths_or_hosts() {
     // In pieces, so that this file does not name them.
     let banned = [
         ["/ho", "me/"],
@@ -112,24 +118,24 @@ fn nothing_names_one_machine() {
         ["deb.debian", ".org"],
     ]
     .map(|parts| parts.concat());
-    let mut offences = Vec::new();
+    let mut violations = Vec::new();
     let extensions = [
         ".rs", ".toml", ".md", ".java", ".py", ".sh", ".yml", "/run", ".cfg",
     ];
-    for path in files(".", &extensions) {
-        let Ok(text) = fs::read_to_string(root().join(&path)) else {
+    for path in find_files(".", &extensions) {
+        let Ok(text) = fs::read_to_string(workspace_root().join(&path)) else {
             continue;
         };
         for (number, line) in text.lines().enumerate() {
-            for word in &banned {
-                if line.contains(word.as_str()) {
-                    offences.push(format!("{path}:{}: {word}", number + 1));
+            for pattern in &banned {
+                if line.contains(pattern.as_str()) {
+                    violations.push(format!("{path}:{}: {pattern}", number + 1));
                 }
             }
         }
     }
-    none(
+    assert_no_violations(
         "no absolute path of a machine, no host of a registry",
-        &offences,
+        &violations,
     );
 }

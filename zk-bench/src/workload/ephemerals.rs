@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::pipelined::{Meter, Span};
-use crate::conn::{Buffer, Found, Hub, Plain};
-use crate::failure::{Failure, Outcome, demand};
+use crate::conn::{BlockingConn, BufferSize, ConnEvent, ConnPool};
+use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire::{self, Cursor};
 
@@ -15,98 +15,101 @@ pub(super) fn run(
     pid: Option<u32>,
     root: &str,
     sessions: usize,
-    each: usize,
+    nodes_per_session: usize,
     span: Span,
-) -> Outcome<Sample> {
+) -> BenchResult<Sample> {
     let parent = format!("{root}/ephemerals");
-    let mut plain = Plain::open(addr)?;
-    plain.all([wire::create(&parent, b"", wire::PERSISTENT)])?;
+    let mut conn = BlockingConn::open(addr)?;
+    conn.call_all([wire::create(&parent, b"", wire::PERSISTENT)])?;
     let close = wire::close_session();
-    let close_xid = i32::try_from(each).expect("few nodes") + 1;
+    let close_xid = i32::try_from(nodes_per_session).expect("few nodes") + 1;
     let mut meter = Meter::new(pid);
     let start = Instant::now();
     let mut rounds: u64 = 0;
-    while rounds == 0 || start.elapsed() < span.warm + span.measure {
-        let mut hub = Hub::new()?;
-        hub.open(addr, sessions, Buffer::Small)?;
+    while rounds == 0 || start.elapsed() < span.warm_up + span.measure {
+        let mut pool = ConnPool::new()?;
+        pool.open_sessions(addr, sessions, BufferSize::Small)?;
         for slot in 0..sessions {
             for (node, xid) in (1..close_xid).enumerate() {
                 let create =
                     wire::create(&format!("{parent}/{slot}-{node}"), b"e", wire::EPHEMERAL);
-                wire::put_request(hub.out(slot), &create, xid);
+                wire::put_request(pool.out(slot), &create, xid);
             }
-            hub.flush(slot)?;
+            pool.flush(slot)?;
         }
-        hub.until(
+        pool.poll_until(
             "ephemerals to be created",
-            |missing, _, found, _| {
-                let Found::Frame(frame) = found else {
-                    return Err(lost());
+            |remaining, _, event, _| {
+                let ConnEvent::Frame(frame) = event else {
+                    return Err(connection_closed());
                 };
                 let header = Cursor::new(frame).header()?;
-                demand!(
+                ensure!(
                     header.err == 0,
                     "an ephemeral was refused with {}",
                     header.err
                 );
-                *missing -= 1;
-                Ok(*missing == 0)
+                *remaining -= 1;
+                Ok(*remaining == 0)
             },
-            &mut (sessions * each),
+            &mut (sessions * nodes_per_session),
         )?;
-        let before = plain.children(&parent)?.len();
-        demand!(
-            before == sessions * each,
+        let before = conn.children(&parent)?.len();
+        ensure!(
+            before == sessions * nodes_per_session,
             "{before} ephemerals where {} were created",
-            sessions * each
+            sessions * nodes_per_session
         );
 
         let sent = Instant::now();
-        let counts = start.elapsed() >= span.warm;
-        if counts {
-            meter.begin(sent)?;
+        let measuring = start.elapsed() >= span.warm_up;
+        if measuring {
+            meter.start(sent)?;
         }
         for slot in 0..sessions {
-            wire::put_request(hub.out(slot), &close, close_xid);
-            hub.flush(slot)?;
+            wire::put_request(pool.out(slot), &close, close_xid);
+            pool.flush(slot)?;
         }
-        let mut answered = vec![false; sessions];
-        hub.until(
+        let mut replied = vec![false; sessions];
+        pool.poll_until(
             "sessions to be closed",
-            |missing, slot, found, _| {
-                match found {
-                    Found::Frame(frame) => {
+            |remaining, slot, event, _| {
+                match event {
+                    ConnEvent::Frame(frame) => {
                         let header = Cursor::new(frame).header()?;
-                        demand!(
+                        ensure!(
                             header.xid == close_xid && header.err == 0,
                             "odd reply to closeSession: {header:?}"
                         );
-                        demand!(
-                            !std::mem::replace(&mut answered[slot], true),
+                        ensure!(
+                            !std::mem::replace(&mut replied[slot], true),
                             "two replies to one closeSession"
                         );
-                        *missing -= 1;
+                        *remaining -= 1;
                     }
-                    Found::Closed if answered[slot] => {}
-                    Found::Closed => return Err(lost()),
+                    ConnEvent::Closed if replied[slot] => {}
+                    ConnEvent::Closed => return Err(connection_closed()),
                 }
-                Ok(*missing == 0)
+                Ok(*remaining == 0)
             },
             &mut sessions.clone(),
         )?;
-        let gone = sent.elapsed();
-        if counts {
-            meter.end(Instant::now())?;
-            meter.record(u64::try_from(gone.as_nanos()).unwrap_or(u64::MAX));
+        let elapsed = sent.elapsed();
+        if measuring {
+            meter.stop(Instant::now())?;
+            meter.record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
             rounds += 1;
         }
-        let left = plain.children(&parent)?.len();
-        demand!(left == 0, "{left} ephemerals outlived their sessions");
+        let survivors = conn.children(&parent)?.len();
+        ensure!(
+            survivors == 0,
+            "{survivors} ephemerals outlived their sessions"
+        );
     }
-    plain.close()?;
-    meter.sample_of(rounds * sessions as u64)
+    conn.close()?;
+    meter.into_sample_with_ops(rounds * sessions as u64)
 }
 
-fn lost() -> Failure {
-    Failure::Deviation("the server closed a connection before it answered".into())
+fn connection_closed() -> BenchError {
+    BenchError::Validation("the server closed a connection before it answered".into())
 }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::pipelined::{Meter, Span};
-use crate::conn::{Buffer, Found, Hub, Plain};
-use crate::failure::{Failure, Outcome, demand};
+use crate::conn::{BlockingConn, BufferSize, ConnEvent, ConnPool};
+use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire::{self, Cursor};
 
@@ -16,14 +16,14 @@ pub(super) fn run(
     root: &str,
     watchers: usize,
     span: Span,
-) -> Outcome<Sample> {
+) -> BenchResult<Sample> {
     let path = format!("{root}/watched");
-    let mut plain = Plain::open(addr)?;
-    plain.all([wire::create(&path, b"0", wire::PERSISTENT)])?;
-    let mut hub = Hub::new()?;
-    hub.open(addr, watchers, Buffer::Small)?;
+    let mut conn = BlockingConn::open(addr)?;
+    conn.call_all([wire::create(&path, b"0", wire::PERSISTENT)])?;
+    let mut pool = ConnPool::new()?;
+    pool.open_sessions(addr, watchers, BufferSize::Small)?;
     let setter = watchers;
-    hub.open(addr, 1, Buffer::Small)?;
+    pool.open_sessions(addr, 1, BufferSize::Small)?;
 
     let watch = wire::get_data(&path, true);
     let set = wire::set_data(&path, b"1");
@@ -32,90 +32,90 @@ pub(super) fn run(
     let mut rounds: u64 = 0;
     for xid in 1.. {
         for slot in 0..watchers {
-            wire::put_request(hub.out(slot), &watch, xid);
-            hub.flush(slot)?;
+            wire::put_request(pool.out(slot), &watch, xid);
+            pool.flush(slot)?;
         }
         let mut registered = vec![false; watchers];
-        hub.until(
+        pool.poll_until(
             "watches to be registered",
-            |missing, slot, found, _| {
-                let Found::Frame(frame) = found else {
-                    return Err(lost());
+            |remaining, slot, event, _| {
+                let ConnEvent::Frame(frame) = event else {
+                    return Err(connection_closed());
                 };
                 let header = Cursor::new(frame).header()?;
-                demand!(
+                ensure!(
                     header.xid == xid && header.err == 0,
                     "odd reply to a watching getData: {header:?}"
                 );
-                demand!(
+                ensure!(
                     !std::mem::replace(&mut registered[slot], true),
                     "two replies to one request"
                 );
-                *missing -= 1;
-                Ok(*missing == 0)
+                *remaining -= 1;
+                Ok(*remaining == 0)
             },
             &mut watchers.clone(),
         )?;
 
         let now = Instant::now();
-        let counts = now - start >= span.warm;
-        if now - start >= span.warm + span.measure && rounds > 0 {
+        let measuring = now - start >= span.warm_up;
+        if now - start >= span.warm_up + span.measure && rounds > 0 {
             break;
         }
-        if counts {
-            meter.begin(now)?;
+        if measuring {
+            meter.start(now)?;
         }
         let sent = Instant::now();
-        wire::put_request(hub.out(setter), &set, xid);
-        hub.flush(setter)?;
+        wire::put_request(pool.out(setter), &set, xid);
+        pool.flush(setter)?;
         let mut notified = vec![false; watchers];
-        let mut last = sent;
+        let mut last_notified = sent;
         // The setter's reply ends a round too, but is not part of the latency.
-        hub.until(
+        pool.poll_until(
             "notifications",
-            |missing, slot, found, _| {
-                let Found::Frame(frame) = found else {
-                    return Err(lost());
+            |remaining, slot, event, _| {
+                let ConnEvent::Frame(frame) = event else {
+                    return Err(connection_closed());
                 };
                 let mut cursor = Cursor::new(frame);
                 let header = cursor.header()?;
                 if slot == setter {
-                    demand!(
+                    ensure!(
                         header.xid == xid && header.err == 0,
                         "odd reply to setData: {header:?}"
                     );
                 } else {
-                    demand!(
+                    ensure!(
                         header.xid == wire::XID_NOTIFICATION && header.err == 0,
                         "{header:?} instead of a notification"
                     );
-                    let (kind, at) = wire::event(&mut cursor)?;
-                    demand!(
-                        kind == wire::EVENT_DATA_CHANGED && at == path.as_bytes(),
+                    let (kind, event_path) = wire::parse_watch_event(&mut cursor)?;
+                    ensure!(
+                        kind == wire::EVENT_DATA_CHANGED && event_path == path.as_bytes(),
                         "event {kind} at {}",
-                        at.escape_ascii()
+                        event_path.escape_ascii()
                     );
-                    demand!(
+                    ensure!(
                         !std::mem::replace(&mut notified[slot], true),
                         "two notifications for one change"
                     );
-                    last = Instant::now();
+                    last_notified = Instant::now();
                 }
-                *missing -= 1;
-                Ok(*missing == 0)
+                *remaining -= 1;
+                Ok(*remaining == 0)
             },
             &mut (watchers + 1),
         )?;
-        if counts {
-            meter.end(Instant::now())?;
-            meter.record(u64::try_from((last - sent).as_nanos()).unwrap_or(u64::MAX));
+        if measuring {
+            meter.stop(Instant::now())?;
+            meter.record(u64::try_from((last_notified - sent).as_nanos()).unwrap_or(u64::MAX));
             rounds += 1;
         }
     }
-    plain.close()?;
-    meter.sample_of(rounds * watchers as u64)
+    conn.close()?;
+    meter.into_sample_with_ops(rounds * watchers as u64)
 }
 
-fn lost() -> Failure {
-    Failure::Deviation("the server closed a watcher's connection".into())
+fn connection_closed() -> BenchError {
+    BenchError::Validation("the server closed a watcher's connection".into())
 }

@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::pipelined::{Meter, Span};
-use crate::conn::{Buffer, Found, Hub, PATIENCE};
-use crate::failure::{Failure, Outcome, demand};
+use crate::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire::{self, Cursor};
 
 /// What a contender waits for.
-enum Step {
+enum State {
     Create,
     Children,
     /// The reply to exists on the predecessor.
@@ -28,7 +28,7 @@ enum Step {
 }
 
 struct Contender {
-    step: Step,
+    state: State,
     xid: i32,
     /// The node's name below the lock.
     name: String,
@@ -36,22 +36,22 @@ struct Contender {
 }
 
 impl Contender {
-    fn ask(&mut self, step: Step, request: &[u8], out: &mut Vec<u8>) {
-        self.step = step;
+    fn send(&mut self, state: State, request: &[u8], out: &mut Vec<u8>) {
+        self.state = state;
         self.xid += 1;
         wire::put_request(out, request, self.xid);
     }
 }
 
 /// What all contenders share.
-struct Course {
+struct SharedState {
     parent: String,
-    create: Vec<u8>,
-    children: Vec<u8>,
+    create_request: Vec<u8>,
+    children_request: Vec<u8>,
     /// Sequence number of the last grant: they only rise.
-    granted: Option<u64>,
+    last_granted: Option<u64>,
     /// When the last holder sent its delete; the next grant ends the hand-over.
-    released: Option<Instant>,
+    last_release: Option<Instant>,
     meter: Meter,
     grants: u64,
 }
@@ -62,119 +62,119 @@ pub(super) fn run(
     root: &str,
     contenders: usize,
     span: Span,
-) -> Outcome<Sample> {
+) -> BenchResult<Sample> {
     let parent = format!("{root}/lock");
-    let mut plain = crate::conn::Plain::open(addr)?;
-    plain.all([wire::create(&parent, b"", wire::PERSISTENT)])?;
-    plain.close()?;
-    let mut course = Course {
-        create: wire::create(&format!("{parent}/lock-"), b"", wire::EPHEMERAL_SEQUENTIAL),
-        children: wire::get_children(&parent),
+    let mut conn = crate::conn::BlockingConn::open(addr)?;
+    conn.call_all([wire::create(&parent, b"", wire::PERSISTENT)])?;
+    conn.close()?;
+    let mut shared = SharedState {
+        create_request: wire::create(&format!("{parent}/lock-"), b"", wire::EPHEMERAL_SEQUENTIAL),
+        children_request: wire::get_children(&parent),
         parent,
-        granted: None,
-        released: None,
+        last_granted: None,
+        last_release: None,
         meter: Meter::new(pid),
         grants: 0,
     };
-    let mut hub = Hub::new()?;
-    hub.open(addr, contenders, Buffer::Small)?;
-    let mut all = Vec::new();
+    let mut pool = ConnPool::new()?;
+    pool.open_sessions(addr, contenders, BufferSize::Small)?;
+    let mut contender_states = Vec::new();
     for slot in 0..contenders {
         let mut contender = Contender {
-            step: Step::Create,
+            state: State::Create,
             xid: 0,
             name: String::new(),
             predecessor: String::new(),
         };
-        contender.ask(Step::Create, &course.create, hub.out(slot));
-        hub.flush(slot)?;
-        all.push(contender);
+        contender.send(State::Create, &shared.create_request, pool.out(slot));
+        pool.flush(slot)?;
+        contender_states.push(contender);
     }
     let start = Instant::now();
-    let mut progress = start;
+    let mut last_progress = start;
     loop {
         let now = Instant::now();
-        if !course.meter.running && now - start >= span.warm {
-            course.meter.begin(now)?;
+        if !shared.meter.running && now - start >= span.warm_up {
+            shared.meter.start(now)?;
         }
-        if now - start >= span.warm + span.measure && course.meter.recorded() > 0 {
-            course.meter.end(now)?;
-            return course.meter.sample_of(course.grants);
+        if now - start >= span.warm_up + span.measure && shared.meter.recorded() > 0 {
+            shared.meter.stop(now)?;
+            return shared.meter.into_sample_with_ops(shared.grants);
         }
-        let any = hub.round(Duration::from_millis(200), |slot, found, out| {
-            let Found::Frame(frame) = found else {
-                return Err(Failure::Deviation(
+        let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
+            let ConnEvent::Frame(frame) = event else {
+                return Err(BenchError::Validation(
                     "the server closed a contender's connection".into(),
                 ));
             };
-            course.advance(&mut all[slot], frame, out)
+            shared.on_frame(&mut contender_states[slot], frame, out)
         })?;
-        if any {
-            progress = now;
-        } else if progress.elapsed() > PATIENCE {
-            return Err(Failure::TimedOut(
+        if had_events {
+            last_progress = now;
+        } else if last_progress.elapsed() > REPLY_TIMEOUT {
+            return Err(BenchError::TimedOut(
                 "the lock was not handed over for a minute".into(),
             ));
         }
     }
 }
 
-impl Course {
-    fn advance(
+impl SharedState {
+    fn on_frame(
         &mut self,
         contender: &mut Contender,
         frame: &[u8],
         out: &mut Vec<u8>,
-    ) -> Outcome<()> {
+    ) -> BenchResult<()> {
         let mut body = Cursor::new(frame);
         let header = body.header()?;
         if header.xid == wire::XID_NOTIFICATION {
-            let (kind, path) = wire::event(&mut body)?;
-            demand!(
+            let (kind, path) = wire::parse_watch_event(&mut body)?;
+            ensure!(
                 kind == wire::EVENT_DELETED
                     && path == format!("{}/{}", self.parent, contender.predecessor).as_bytes(),
                 "event {kind} at {} while waiting for {}",
                 path.escape_ascii(),
                 contender.predecessor
             );
-            match contender.step {
-                Step::Event => contender.ask(Step::Children, &self.children, out),
-                Step::Exists => contender.step = Step::ExistsAfterEvent,
+            match contender.state {
+                State::Event => contender.send(State::Children, &self.children_request, out),
+                State::Exists => contender.state = State::ExistsAfterEvent,
                 _ => {
-                    return Err(Failure::Deviation(
+                    return Err(BenchError::Validation(
                         "a deletion was notified that nobody watches".into(),
                     ));
                 }
             }
             return Ok(());
         }
-        demand!(
+        ensure!(
             header.xid == contender.xid,
             "xid {} where {} is due",
             header.xid,
             contender.xid
         );
-        match contender.step {
-            Step::Create => {
-                demand!(header.err == 0, "a create failed with {}", header.err);
+        match contender.state {
+            State::Create => {
+                ensure!(header.err == 0, "a create failed with {}", header.err);
                 let path = String::from_utf8_lossy(body.buffer()?).into_owned();
-                body.end()?;
+                body.expect_end()?;
                 let name = path
                     .strip_prefix(&self.parent)
                     .and_then(|rest| rest.strip_prefix('/'));
                 contender.name = name
-                    .ok_or_else(|| Failure::Deviation(format!("created {path}")))?
+                    .ok_or_else(|| BenchError::Validation(format!("created {path}")))?
                     .to_owned();
-                contender.ask(Step::Children, &self.children, out);
+                contender.send(State::Children, &self.children_request, out);
             }
-            Step::Children => {
-                demand!(header.err == 0, "getChildren failed with {}", header.err);
-                match predecessor(&mut body, &contender.name)? {
+            State::Children => {
+                ensure!(header.err == 0, "getChildren failed with {}", header.err);
+                match find_predecessor(&mut body, &contender.name)? {
                     None => {
-                        self.grant(&contender.name)?;
+                        self.on_grant(&contender.name)?;
                         let delete = wire::delete(&format!("{}/{}", self.parent, contender.name));
-                        self.released = Some(Instant::now());
-                        contender.ask(Step::Delete, &delete, out);
+                        self.last_release = Some(Instant::now());
+                        contender.send(State::Delete, &delete, out);
                     }
                     Some(before) => {
                         contender.predecessor = before;
@@ -182,24 +182,24 @@ impl Course {
                             &format!("{}/{}", self.parent, contender.predecessor),
                             true,
                         );
-                        contender.ask(Step::Exists, &exists, out);
+                        contender.send(State::Exists, &exists, out);
                     }
                 }
             }
-            Step::Exists if header.err == wire::NO_NODE => {
-                contender.ask(Step::Children, &self.children, out)
+            State::Exists if header.err == wire::NO_NODE => {
+                contender.send(State::Children, &self.children_request, out)
             }
-            Step::Exists => {
-                demand!(header.err == 0, "exists failed with {}", header.err);
-                contender.step = Step::Event;
+            State::Exists => {
+                ensure!(header.err == 0, "exists failed with {}", header.err);
+                contender.state = State::Event;
             }
-            Step::Delete => {
-                demand!(header.err == 0, "a release failed with {}", header.err);
-                contender.ask(Step::Create, &self.create, out);
+            State::Delete => {
+                ensure!(header.err == 0, "a release failed with {}", header.err);
+                contender.send(State::Create, &self.create_request, out);
             }
-            Step::Event | Step::ExistsAfterEvent => {
+            State::Event | State::ExistsAfterEvent => {
                 // An event that a reply reflects comes before the reply: the node was there when exists was answered.
-                return Err(Failure::Deviation(
+                return Err(BenchError::Validation(
                     "a reply to exists after the event that ended its watch".into(),
                 ));
             }
@@ -207,19 +207,19 @@ impl Course {
         Ok(())
     }
 
-    fn grant(&mut self, name: &str) -> Outcome<()> {
-        let number = sequence(name)?;
-        demand!(
-            self.granted.is_none_or(|last| number > last),
+    fn on_grant(&mut self, name: &str) -> BenchResult<()> {
+        let number = sequence_number(name)?;
+        ensure!(
+            self.last_granted.is_none_or(|last| number > last),
             "lock {number} was granted after {:?}",
-            self.granted
+            self.last_granted
         );
-        self.granted = Some(number);
+        self.last_granted = Some(number);
         if self.meter.running {
             self.grants += 1;
-            if let Some(released) = self.released {
+            if let Some(last_release) = self.last_release {
                 self.meter
-                    .record(u64::try_from(released.elapsed().as_nanos()).unwrap_or(u64::MAX));
+                    .record(u64::try_from(last_release.elapsed().as_nanos()).unwrap_or(u64::MAX));
             }
         }
         Ok(())
@@ -227,30 +227,30 @@ impl Course {
 }
 
 /// The number at the end of a sequential name.
-fn sequence(name: &str) -> Outcome<u64> {
+fn sequence_number(name: &str) -> BenchResult<u64> {
     let digits = name.len().checked_sub(10).and_then(|at| name.get(at..));
     digits
         .and_then(|digits| digits.parse().ok())
-        .ok_or_else(|| Failure::Deviation(format!("{name} has no sequence number")))
+        .ok_or_else(|| BenchError::Validation(format!("{name} has no sequence number")))
 }
 
-/// The child right before `own`, `None` when `own` is first. The list has no order.
-fn predecessor(body: &mut Cursor<'_>, own: &str) -> Outcome<Option<String>> {
-    let mine = sequence(own)?;
+/// The child right before `own_name`, `None` when `own_name` is first. The list has no order.
+fn find_predecessor(body: &mut Cursor<'_>, own_name: &str) -> BenchResult<Option<String>> {
+    let own_number = sequence_number(own_name)?;
     let mut before: Option<(u64, String)> = None;
     let mut found = false;
     for _ in 0..body.int()? {
         let name = String::from_utf8_lossy(body.buffer()?).into_owned();
-        let number = sequence(&name)?;
-        found |= number == mine;
-        if number < mine && before.as_ref().is_none_or(|(best, _)| number > *best) {
+        let number = sequence_number(&name)?;
+        found |= number == own_number;
+        if number < own_number && before.as_ref().is_none_or(|(best, _)| number > *best) {
             before = Some((number, name));
         }
     }
-    body.end()?;
-    demand!(
+    body.expect_end()?;
+    ensure!(
         found,
-        "the own node {own} is missing from the list of children"
+        "the own node {own_name} is missing from the list of children"
     );
     Ok(before.map(|(_, name)| name))
 }
@@ -259,7 +259,7 @@ fn predecessor(body: &mut Cursor<'_>, own: &str) -> Outcome<Option<String>> {
 mod tests {
     use super::*;
 
-    fn children(names: &[&str]) -> Vec<u8> {
+    fn children_reply(names: &[&str]) -> Vec<u8> {
         let mut body = Vec::new();
         wire::put_int(&mut body, i32::try_from(names.len()).unwrap());
         for name in names {
@@ -269,32 +269,32 @@ mod tests {
     }
 
     #[test]
-    fn the_predecessor_is_the_next_lower_number() {
-        let body = children(&["lock-0000000007", "lock-0000000003", "lock-0000000005"]);
-        let before = predecessor(&mut Cursor::new(&body), "lock-0000000007").unwrap();
+    fn predecessor_has_next_lower_sequence_number() {
+        let body = children_reply(&["lock-0000000007", "lock-0000000003", "lock-0000000005"]);
+        let before = find_predecessor(&mut Cursor::new(&body), "lock-0000000007").unwrap();
         assert_eq!(before.as_deref(), Some("lock-0000000005"));
         assert_eq!(
-            predecessor(&mut Cursor::new(&body), "lock-0000000003").unwrap(),
+            find_predecessor(&mut Cursor::new(&body), "lock-0000000003").unwrap(),
             None
         );
         assert!(
-            predecessor(&mut Cursor::new(&body), "lock-0000000009").is_err(),
+            find_predecessor(&mut Cursor::new(&body), "lock-0000000009").is_err(),
             "not in the list"
         );
     }
 
     #[test]
-    fn a_grant_out_of_order_fails_the_run() {
-        let mut course = Course {
+    fn out_of_order_grant_fails_run() {
+        let mut shared = SharedState {
             parent: "/l".into(),
-            create: Vec::new(),
-            children: Vec::new(),
-            granted: None,
-            released: None,
+            create_request: Vec::new(),
+            children_request: Vec::new(),
+            last_granted: None,
+            last_release: None,
             meter: Meter::new(None),
             grants: 0,
         };
-        course.grant("lock-0000000002").unwrap();
-        assert!(course.grant("lock-0000000001").is_err());
+        shared.on_grant("lock-0000000002").unwrap();
+        assert!(shared.on_grant("lock-0000000001").is_err());
     }
 }

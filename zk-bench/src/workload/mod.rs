@@ -2,37 +2,37 @@
 //! server it is.
 //!
 //! Each run has a root node of its own, so that runs on one server do not disturb each other. [`Workload::run`] leaves
-//! the nodes there; [`Run::remove`] deletes them.
+//! the nodes there; [`Run::clean_up`] deletes them.
 
 mod ephemerals;
 mod fanout;
-mod lanes;
 mod lock;
 mod pipelined;
-mod slots;
+mod requests;
+mod sessions;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-pub(crate) use self::lanes::{DATA_LEN, MULTI_LEN};
 pub(crate) use self::pipelined::Span;
+pub(crate) use self::requests::{DATA_LEN, MULTI_LEN};
 
-use self::lanes::{CreateLane, DataLane};
-use crate::conn::{Buffer, Found, Hub, Plain};
-use crate::failure::{Failure, Outcome, demand};
+use self::requests::{CreateRequests, DataRequests};
+use crate::conn::{BlockingConn, BufferSize, ConnEvent, ConnPool};
+use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire;
 
 /// Nodes that gets and sets go to.
-const NODES: usize = 1000;
+const DATA_NODE_COUNT: usize = 1000;
 
 /// A workload; `CxW` is C connections with W requests in flight on each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
-    /// Reads of 1 KiB; of ten requests `sets_of_ten` are writes of 1 KiB.
+    /// Reads of 1 KiB; of ten requests `sets_per_ten` are writes of 1 KiB.
     Data {
-        sets_of_ten: usize,
+        sets_per_ten: usize,
         conns: usize,
         window: usize,
     },
@@ -43,23 +43,23 @@ pub(crate) enum Workload {
         window: usize,
     },
     Sessions {
-        slots: usize,
+        concurrency: usize,
     },
     Fanout {
         watchers: usize,
     },
     Ephemerals {
         sessions: usize,
-        each: usize,
+        nodes_per_session: usize,
     },
     Lock {
         contenders: usize,
     },
 }
 
-const fn data(sets_of_ten: usize, conns: usize, window: usize) -> Workload {
+const fn data(sets_per_ten: usize, conns: usize, window: usize) -> Workload {
     Workload::Data {
-        sets_of_ten,
+        sets_per_ten,
         conns,
         window,
     }
@@ -110,7 +110,7 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     ),
     (
         "sessions-8",
-        Workload::Sessions { slots: 8 },
+        Workload::Sessions { concurrency: 8 },
         "session opened and closed, 8 slots (the latency is the open)",
     ),
     (
@@ -122,7 +122,7 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
         "ephemerals-200x10",
         Workload::Ephemerals {
             sessions: 200,
-            each: 10,
+            nodes_per_session: 10,
         },
         "200 sessions with 10 ephemerals each closed at once (rate: sessions; latency: all gone)",
     ),
@@ -144,9 +144,9 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
 ];
 
 /// The workload of this name.
-pub(crate) fn named(name: &str) -> Option<Workload> {
+pub(crate) fn by_name(name: &str) -> Option<Workload> {
     ALL.iter()
-        .find(|(known, ..)| *known == name)
+        .find(|(candidate, ..)| *candidate == name)
         .map(|(_, workload, _)| *workload)
 }
 
@@ -157,7 +157,7 @@ pub(crate) struct Target {
     /// Whose CPU time counts, when it is a local process.
     pub(crate) pid: Option<u32>,
     /// A server with a data tree; false for the null server, whose versions and contents are made up.
-    pub(crate) exact: bool,
+    pub(crate) has_data_tree: bool,
 }
 
 /// A finished run and what it left on the server.
@@ -169,13 +169,13 @@ pub(crate) struct Run {
 
 impl Run {
     /// Deletes what the run left. Only servers with a tree have anything.
-    pub(crate) fn remove(&self) -> Outcome<()> {
-        if !self.target.exact {
+    pub(crate) fn clean_up(&self) -> BenchResult<()> {
+        if !self.target.has_data_tree {
             return Ok(());
         }
-        let mut plain = Plain::open(self.target.addr)?;
-        plain.remove_tree(&self.root, 2)?;
-        plain.close()
+        let mut conn = BlockingConn::open(self.target.addr)?;
+        conn.remove_tree(&self.root, 2)?;
+        conn.close()
     }
 }
 
@@ -188,11 +188,17 @@ impl Workload {
 
     /// Whether it writes, so that forcing to disk matters.
     pub(crate) fn writes(self) -> bool {
-        !matches!(self, Self::Data { sets_of_ten: 0, .. })
+        !matches!(
+            self,
+            Self::Data {
+                sets_per_ten: 0,
+                ..
+            }
+        )
     }
 
     /// Whether the null server can answer it.
-    pub(crate) fn suits_null(self) -> bool {
+    pub(crate) fn supports_null_server(self) -> bool {
         matches!(
             self,
             Self::Data { .. } | Self::Create { .. } | Self::Sessions { .. }
@@ -200,31 +206,38 @@ impl Workload {
     }
 
     /// Prepares, runs and checks.
-    pub(crate) fn run(self, target: Target, span: Span) -> Outcome<Run> {
+    pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Run> {
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
-        if target.exact {
-            let mut plain = Plain::open(target.addr)?;
-            plain.all([wire::create(&root, b"", wire::PERSISTENT)])?;
-            plain.close()?;
+        if target.has_data_tree {
+            let mut conn = BlockingConn::open(target.addr)?;
+            conn.call_all([wire::create(&root, b"", wire::PERSISTENT)])?;
+            conn.close()?;
         }
         let (addr, pid) = (target.addr, target.pid);
         let sample = match self {
             Self::Data {
-                sets_of_ten,
+                sets_per_ten,
                 conns,
                 window,
             } => {
-                let paths = prepare(target, &root)?;
+                let paths = create_data_nodes(target, &root)?;
                 let gets = Rc::new(
                     paths
                         .iter()
                         .map(|path| wire::get_data(path, false))
                         .collect(),
                 );
-                let lanes = (0..conns).map(|first| {
-                    DataLane::new(&paths, &gets, first, conns, sets_of_ten, target.exact)
+                let sources = (0..conns).map(|first| {
+                    DataRequests::new(
+                        &paths,
+                        &gets,
+                        first,
+                        conns,
+                        sets_per_ten,
+                        target.has_data_tree,
+                    )
                 });
-                pipelined::drive(addr, pid, lanes.collect(), window, span)?
+                pipelined::drive(addr, pid, sources.collect(), window, span)?
             }
             Self::Create {
                 per_request,
@@ -232,27 +245,28 @@ impl Workload {
                 window,
             } => {
                 let parents: Vec<String> =
-                    (0..conns).map(|conn| format!("{root}/{conn}")).collect();
-                if target.exact {
-                    let mut plain = Plain::open(addr)?;
-                    plain.all(
+                    (0..conns).map(|index| format!("{root}/{index}")).collect();
+                if target.has_data_tree {
+                    let mut conn = BlockingConn::open(addr)?;
+                    conn.call_all(
                         parents
                             .iter()
                             .map(|parent| wire::create(parent, b"", wire::PERSISTENT)),
                     )?;
-                    plain.close()?;
+                    conn.close()?;
                 }
-                let lanes = parents
+                let sources = parents
                     .iter()
-                    .map(|parent| CreateLane::new(parent, per_request))
+                    .map(|parent| CreateRequests::new(parent, per_request))
                     .collect();
-                pipelined::drive(addr, pid, lanes, window, span)?
+                pipelined::drive(addr, pid, sources, window, span)?
             }
-            Self::Sessions { slots } => slots::run(addr, pid, slots, span)?,
+            Self::Sessions { concurrency } => sessions::run(addr, pid, concurrency, span)?,
             Self::Fanout { watchers } => fanout::run(addr, pid, &root, watchers, span)?,
-            Self::Ephemerals { sessions, each } => {
-                ephemerals::run(addr, pid, &root, sessions, each, span)?
-            }
+            Self::Ephemerals {
+                sessions,
+                nodes_per_session,
+            } => ephemerals::run(addr, pid, &root, sessions, nodes_per_session, span)?,
             Self::Lock { contenders } => lock::run(addr, pid, &root, contenders, span)?,
         };
         Ok(Run {
@@ -264,94 +278,93 @@ impl Workload {
 }
 
 /// Creates the nodes that gets and sets go to; their paths have one length.
-fn prepare(target: Target, root: &str) -> Outcome<Vec<String>> {
-    let paths: Vec<String> = (0..NODES).map(|node| format!("{root}/{node:06}")).collect();
-    if target.exact {
-        let mut plain = Plain::open(target.addr)?;
-        plain.all(
-            paths
-                .iter()
-                .zip(0..)
-                .map(|(path, node)| wire::create(path, &lanes::content(node, 0), wire::PERSISTENT)),
-        )?;
-        plain.close()?;
+fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
+    let paths: Vec<String> = (0..DATA_NODE_COUNT)
+        .map(|node| format!("{root}/{node:06}"))
+        .collect();
+    if target.has_data_tree {
+        let mut conn = BlockingConn::open(target.addr)?;
+        conn.call_all(paths.iter().zip(0..).map(|(path, node)| {
+            wire::create(path, &requests::content(node, 0), wire::PERSISTENT)
+        }))?;
+        conn.close()?;
     }
     Ok(paths)
 }
 
 /// A server filled with many small nodes below four parents.
-pub(crate) struct Filled {
+pub(crate) struct FillResult {
     /// The node created last on the first connection.
-    pub(crate) last: String,
+    pub(crate) last_path: String,
     pub(crate) root: String,
     pub(crate) nodes: usize,
     pub(crate) seconds: f64,
 }
 
 /// Creates at least `nodes` nodes of 100 bytes over 4 connections with 256 in flight.
-pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> Outcome<Filled> {
+pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
     let root = "/zk-bench-fill".to_owned();
     let conns = 4;
-    let each = nodes.div_ceil(conns);
-    let mut plain = Plain::open(addr)?;
-    plain.all([wire::create(&root, b"", wire::PERSISTENT)])?;
-    plain.all(
-        (0..conns).map(|conn| wire::create(&format!("{root}/{conn}"), b"", wire::PERSISTENT)),
+    let nodes_per_conn = nodes.div_ceil(conns);
+    let mut conn = BlockingConn::open(addr)?;
+    conn.call_all([wire::create(&root, b"", wire::PERSISTENT)])?;
+    conn.call_all(
+        (0..conns).map(|index| wire::create(&format!("{root}/{index}"), b"", wire::PERSISTENT)),
     )?;
-    let mut hub = Hub::new()?;
-    hub.open(addr, conns, Buffer::Large)?;
-    let mut lanes: Vec<CreateLane> = (0..conns)
-        .map(|conn| CreateLane::new(&format!("{root}/{conn}"), 1))
+    let mut pool = ConnPool::new()?;
+    pool.open_sessions(addr, conns, BufferSize::Large)?;
+    let mut sources: Vec<CreateRequests> = (0..conns)
+        .map(|index| CreateRequests::new(&format!("{root}/{index}"), 1))
         .collect();
     let start = std::time::Instant::now();
     let mut sent = vec![0_usize; conns];
-    for (slot, lane) in lanes.iter_mut().enumerate() {
-        while sent[slot] < each.min(256) {
+    for (slot, source) in sources.iter_mut().enumerate() {
+        while sent[slot] < nodes_per_conn.min(256) {
             sent[slot] += 1;
-            pipelined::Lane::put(lane, xid(sent[slot])?, hub.out(slot));
+            pipelined::RequestSource::put_request(source, xid(sent[slot])?, pool.out(slot));
         }
-        hub.flush(slot)?;
+        pool.flush(slot)?;
     }
-    let mut answered = vec![0_usize; conns];
-    while answered.iter().any(|answered| *answered < each) {
-        let any = hub.round(Duration::from_secs(60), |slot, found, out| {
-            let Found::Frame(frame) = found else {
-                return Err(Failure::Deviation(
+    let mut replies = vec![0_usize; conns];
+    while replies.iter().any(|replies| *replies < nodes_per_conn) {
+        let had_events = pool.poll_once(Duration::from_secs(60), |slot, event, out| {
+            let ConnEvent::Frame(frame) = event else {
+                return Err(BenchError::Validation(
                     "the server closed a connection under load".into(),
                 ));
             };
             let mut cursor = wire::Cursor::new(frame);
             let header = cursor.header()?;
-            answered[slot] += 1;
-            demand!(
-                header.xid == xid(answered[slot])? && header.err == 0,
+            replies[slot] += 1;
+            ensure!(
+                header.xid == xid(replies[slot])? && header.err == 0,
                 "odd reply to a create: {header:?}"
             );
-            pipelined::Lane::check(&mut lanes[slot], cursor)?;
-            if sent[slot] < each {
+            pipelined::RequestSource::check_reply(&mut sources[slot], cursor)?;
+            if sent[slot] < nodes_per_conn {
                 sent[slot] += 1;
-                pipelined::Lane::put(&mut lanes[slot], xid(sent[slot])?, out);
+                pipelined::RequestSource::put_request(&mut sources[slot], xid(sent[slot])?, out);
             }
             Ok(())
         })?;
-        if !any {
-            return Err(Failure::TimedOut(
+        if !had_events {
+            return Err(BenchError::TimedOut(
                 "no create was answered for a minute".into(),
             ));
         }
     }
     let seconds = start.elapsed().as_secs_f64();
-    plain.close()?;
-    Ok(Filled {
-        last: format!("{root}/0/{:010}", each - 1),
+    conn.close()?;
+    Ok(FillResult {
+        last_path: format!("{root}/0/{:010}", nodes_per_conn - 1),
         root,
-        nodes: each * conns,
+        nodes: nodes_per_conn * conns,
         seconds,
     })
 }
 
-fn xid(count: usize) -> Outcome<i32> {
-    i32::try_from(count).map_err(|_| Failure::Missing("more nodes than xids".into()))
+fn xid(count: usize) -> BenchResult<i32> {
+    i32::try_from(count).map_err(|_| BenchError::Setup("more nodes than xids".into()))
 }
 
 #[cfg(test)]
@@ -359,9 +372,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_workload_is_found_by_its_name() {
+    fn workload_names_round_trip() {
         for (name, workload, _) in ALL {
-            assert_eq!(named(name), Some(workload));
+            assert_eq!(by_name(name), Some(workload));
             assert_eq!(workload.name(), name);
         }
     }

@@ -10,26 +10,26 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use crate::conn::{Buffer, Found, Hub, PATIENCE};
-use crate::failure::{Failure, Outcome, demand};
+use crate::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::error::{BenchError, BenchResult, ensure};
 use crate::procfs;
 use crate::sample::{Latency, Sample};
 use crate::wire::Cursor;
 
 /// The requests of one connection and what their replies must be.
-pub(super) trait Lane {
+pub(super) trait RequestSource {
     /// Appends the next request with this xid.
-    fn put(&mut self, xid: i32, out: &mut Vec<u8>);
+    fn put_request(&mut self, xid: i32, out: &mut Vec<u8>);
 
     /// Checks the reply to the oldest unanswered request, behind its header with error code 0.
-    fn check(&mut self, body: Cursor<'_>) -> Outcome<()>;
+    fn check_reply(&mut self, body: Cursor<'_>) -> BenchResult<()>;
 }
 
 /// What the server is asked to do, for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
     /// Runs, but does not count.
-    pub(crate) warm: Duration,
+    pub(crate) warm_up: Duration,
     /// Counts.
     pub(crate) measure: Duration,
 }
@@ -37,121 +37,121 @@ pub(crate) struct Span {
 /// Xids and send times of one connection's unanswered requests.
 struct InFlight {
     next_xid: i32,
-    due_xid: i32,
+    expected_xid: i32,
     /// Send time in nanoseconds and number of requests sent then, oldest first.
     sent: VecDeque<(u64, u32)>,
     /// Last zxid of a reply: it never falls on one connection.
-    zxid: i64,
+    last_zxid: i64,
 }
 
 /// Runs the lanes, one connection each, with `window` requests in flight on each.
-pub(super) fn drive<L: Lane>(
+pub(super) fn drive<S: RequestSource>(
     addr: SocketAddr,
     pid: Option<u32>,
-    mut lanes: Vec<L>,
+    mut sources: Vec<S>,
     window: usize,
     span: Span,
-) -> Outcome<Sample> {
-    let mut hub = Hub::new()?;
-    hub.open(addr, lanes.len(), Buffer::Large)?;
+) -> BenchResult<Sample> {
+    let mut pool = ConnPool::new()?;
+    pool.open_sessions(addr, sources.len(), BufferSize::Large)?;
     let start = Instant::now();
-    let mut flights: Vec<InFlight> = Vec::new();
-    for (slot, lane) in lanes.iter_mut().enumerate() {
-        let mut flight = InFlight {
+    let mut in_flight: Vec<InFlight> = Vec::new();
+    for (slot, source) in sources.iter_mut().enumerate() {
+        let mut outstanding = InFlight {
             next_xid: 1,
-            due_xid: 1,
+            expected_xid: 1,
             sent: VecDeque::new(),
-            zxid: 0,
+            last_zxid: 0,
         };
         for _ in 0..window {
-            lane.put(flight.next_xid, hub.out(slot));
-            flight.next_xid += 1;
+            source.put_request(outstanding.next_xid, pool.out(slot));
+            outstanding.next_xid += 1;
         }
-        flight.sent.push_back((
+        outstanding.sent.push_back((
             nanos(start.elapsed()),
             u32::try_from(window).expect("windows are small"),
         ));
-        flights.push(flight);
-        hub.flush(slot)?;
+        in_flight.push(outstanding);
+        pool.flush(slot)?;
     }
 
     let mut meter = Meter::new(pid);
     let mut stopping = false;
-    let mut progress = Instant::now();
+    let mut last_progress = Instant::now();
     loop {
         let now = Instant::now();
         let elapsed = now - start;
-        if !meter.running && elapsed >= span.warm {
-            meter.begin(now)?;
+        if !meter.running && elapsed >= span.warm_up {
+            meter.start(now)?;
         }
-        if !stopping && elapsed >= span.warm + span.measure && meter.recorded() > 0 {
-            meter.end(now)?;
+        if !stopping && elapsed >= span.warm_up + span.measure && meter.recorded() > 0 {
+            meter.stop(now)?;
             stopping = true;
         }
-        let counting = meter.running && !stopping;
-        let mut stamp = None;
-        let any = hub.round(Duration::from_millis(200), |slot, found, out| {
-            let Found::Frame(frame) = found else {
-                return Err(Failure::Deviation(
+        let measuring = meter.running && !stopping;
+        let mut timestamp = None;
+        let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
+            let ConnEvent::Frame(frame) = event else {
+                return Err(BenchError::Validation(
                     "the server closed a connection under load".into(),
                 ));
             };
-            let stamp = *stamp.get_or_insert_with(|| nanos(start.elapsed()));
-            let flight = &mut flights[slot];
+            let timestamp = *timestamp.get_or_insert_with(|| nanos(start.elapsed()));
+            let outstanding = &mut in_flight[slot];
             let mut cursor = Cursor::new(frame);
             let header = cursor.header()?;
-            demand!(
-                header.xid == flight.due_xid,
+            ensure!(
+                header.xid == outstanding.expected_xid,
                 "xid {} where {} is due",
                 header.xid,
-                flight.due_xid
+                outstanding.expected_xid
             );
-            demand!(
+            ensure!(
                 header.err == 0,
                 "an operation that should succeed failed with {}",
                 header.err
             );
-            demand!(
-                header.zxid >= flight.zxid,
+            ensure!(
+                header.zxid >= outstanding.last_zxid,
                 "zxid {} after {}",
                 header.zxid,
-                flight.zxid
+                outstanding.last_zxid
             );
-            flight.zxid = header.zxid;
-            flight.due_xid += 1;
-            lanes[slot].check(cursor)?;
-            let oldest = flight
+            outstanding.last_zxid = header.zxid;
+            outstanding.expected_xid += 1;
+            sources[slot].check_reply(cursor)?;
+            let oldest = outstanding
                 .sent
                 .front_mut()
                 .expect("a reply that was due has its send time");
-            if counting {
-                meter.record(stamp.saturating_sub(oldest.0));
+            if measuring {
+                meter.record(timestamp.saturating_sub(oldest.0));
             }
             oldest.1 -= 1;
             if oldest.1 == 0 {
-                flight.sent.pop_front();
+                outstanding.sent.pop_front();
             }
             if !stopping {
-                lanes[slot].put(flight.next_xid, out);
-                flight.next_xid += 1;
-                match flight.sent.back_mut() {
-                    Some(newest) if newest.0 == stamp => newest.1 += 1,
-                    _ => flight.sent.push_back((stamp, 1)),
+                sources[slot].put_request(outstanding.next_xid, out);
+                outstanding.next_xid += 1;
+                match outstanding.sent.back_mut() {
+                    Some(newest) if newest.0 == timestamp => newest.1 += 1,
+                    _ => outstanding.sent.push_back((timestamp, 1)),
                 }
             }
             Ok(())
         })?;
-        if any {
-            progress = Instant::now();
-        } else if progress.elapsed() > PATIENCE {
-            return Err(Failure::TimedOut("no reply for a minute".into()));
+        if had_events {
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > REPLY_TIMEOUT {
+            return Err(BenchError::TimedOut("no reply for a minute".into()));
         }
         if stopping
-            && flights
+            && in_flight
                 .iter()
-                .all(|flight| flight.due_xid == flight.next_xid)
+                .all(|outstanding| outstanding.expected_xid == outstanding.next_xid)
         {
-            return meter.sample();
+            return meter.into_sample();
         }
     }
 }
@@ -165,9 +165,9 @@ pub(super) struct Meter {
     pid: Option<u32>,
     histogram: Histogram<u64>,
     /// Equal latencies in a row are recorded at once.
-    run: (u64, u64),
+    pending: (u64, u64),
     pub(super) running: bool,
-    begun: Option<(Instant, Option<Duration>, Duration)>,
+    started: Option<(Instant, Option<Duration>, Duration)>,
     elapsed: Duration,
     server_cpu: Option<Duration>,
     generator_cpu: Duration,
@@ -177,63 +177,64 @@ impl Meter {
     pub(super) fn new(pid: Option<u32>) -> Self {
         Self {
             pid,
-            histogram: crate::sample::histogram(),
-            run: (0, 0),
+            histogram: crate::sample::latency_histogram(),
+            pending: (0, 0),
             running: false,
-            begun: None,
+            started: None,
             elapsed: Duration::ZERO,
             server_cpu: None,
             generator_cpu: Duration::ZERO,
         }
     }
 
-    pub(super) fn begin(&mut self, now: Instant) -> Outcome<()> {
+    pub(super) fn start(&mut self, now: Instant) -> BenchResult<()> {
         self.running = true;
-        self.begun = Some((
+        self.started = Some((
             now,
-            self.pid.map(procfs::cpu_of).transpose()?,
-            procfs::cpu_of_this_thread()?,
+            self.pid.map(procfs::process_cpu_time).transpose()?,
+            procfs::thread_cpu_time()?,
         ));
         Ok(())
     }
 
-    /// Adds the time since [`Self::begin`]; may be repeated for workloads that have pauses.
-    pub(super) fn end(&mut self, now: Instant) -> Outcome<()> {
-        let (begun, server, generator) = self.begun.take().expect("end follows begin");
-        self.elapsed += now - begun;
-        if let (Some(pid), Some(before)) = (self.pid, server) {
-            let spent = procfs::cpu_of(pid)?.saturating_sub(before);
-            self.server_cpu = Some(self.server_cpu.unwrap_or_default() + spent);
+    /// Adds the time since [`Self::start`]; may be repeated for workloads that have pauses.
+    pub(super) fn stop(&mut self, now: Instant) -> BenchResult<()> {
+        let (started, server_cpu, generator_cpu) = self.started.take().expect("end follows begin");
+        self.elapsed += now - started;
+        if let (Some(pid), Some(before)) = (self.pid, server_cpu) {
+            let cpu_used = procfs::process_cpu_time(pid)?.saturating_sub(before);
+            self.server_cpu = Some(self.server_cpu.unwrap_or_default() + cpu_used);
         }
-        self.generator_cpu += procfs::cpu_of_this_thread()?.saturating_sub(generator);
+        self.generator_cpu += procfs::thread_cpu_time()?.saturating_sub(generator_cpu);
         self.running = false;
         Ok(())
     }
 
     pub(super) fn record(&mut self, nanos: u64) {
-        if self.run.0 != nanos {
-            self.drain();
-            self.run.0 = nanos;
+        if self.pending.0 != nanos {
+            self.flush_pending();
+            self.pending.0 = nanos;
         }
-        self.run.1 += 1;
+        self.pending.1 += 1;
     }
 
-    fn drain(&mut self) {
+    fn flush_pending(&mut self) {
         // A latency beyond the histogram's range would be one of hours: the patience ends the run before.
-        self.histogram.saturating_record_n(self.run.0, self.run.1);
-        self.run.1 = 0;
+        self.histogram
+            .saturating_record_n(self.pending.0, self.pending.1);
+        self.pending.1 = 0;
     }
 
     /// Returns the number of recorded latencies. A run is extended until it has one, so that a
     /// stalled machine yields a low rate instead of an error.
     pub(super) fn recorded(&self) -> u64 {
-        self.histogram.len() + self.run.1
+        self.histogram.len() + self.pending.1
     }
 
     /// One operation per recorded latency.
-    pub(super) fn sample(self) -> Outcome<Sample> {
+    pub(super) fn into_sample(self) -> BenchResult<Sample> {
         let ops = self.recorded();
-        self.sample_of(ops)
+        self.into_sample_with_ops(ops)
     }
 
     /// `ops` operations, whatever was recorded.
@@ -241,17 +242,17 @@ impl Meter {
         clippy::cast_precision_loss,
         reason = "counts of a few seconds are far below 2^52"
     )]
-    pub(super) fn sample_of(mut self, ops: u64) -> Outcome<Sample> {
-        self.drain();
+    pub(super) fn into_sample_with_ops(mut self, ops: u64) -> BenchResult<Sample> {
+        self.flush_pending();
         if ops == 0 || self.elapsed.is_zero() {
-            return Err(Failure::TimedOut(
+            return Err(BenchError::TimedOut(
                 "not one operation ended while it was measured".into(),
             ));
         }
         let seconds = self.elapsed.as_secs_f64();
         Ok(Sample {
             rate: ops as f64 / seconds,
-            latency: Latency::of(&self.histogram),
+            latency: Latency::from_histogram(&self.histogram),
             cpu_us: self
                 .server_cpu
                 .filter(|cpu| !cpu.is_zero())

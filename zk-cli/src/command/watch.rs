@@ -94,8 +94,8 @@ impl AddWatch {
         let Some(watches) = session.watches() else {
             return Watch { path, recursive }.run(session, output).await;
         };
-        let first = add_persistent_watch(session.client()?, &path, recursive).await?;
-        watches.add_persistent(session, first, recursive)
+        let watch = add_persistent_watch(session.client()?, &path, recursive).await?;
+        watches.add_persistent(session, watch, recursive)
     }
 }
 

@@ -76,7 +76,7 @@ pub(crate) fn definition() -> clap::Command {
 }
 
 /// Whether a line has nothing, or a comment.
-pub(super) fn is_empty(text: &str) -> bool {
+pub(super) fn is_blank_or_comment(text: &str) -> bool {
     let text = text.trim_start();
     text.is_empty() || text.starts_with('#')
 }

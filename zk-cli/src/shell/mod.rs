@@ -310,7 +310,7 @@ impl Repl {
     }
 
     async fn eval(&mut self, text: &str) -> Result<LineOutcome, Failure> {
-        if line::is_empty(text) {
+        if line::is_blank_or_comment(text) {
             return Ok(LineOutcome::Continue(0));
         }
         let number = self.history.len();

@@ -129,9 +129,9 @@ mod tests {
             ("get \"/a b", 4, "/a b"),
             ("get \"/a b\" ", 11, ""),
         ] {
-            let (found, tokens) = split_partial(line);
+            let (actual_start, tokens) = split_partial(line);
             assert_eq!(
-                (found, tokens.last().unwrap().as_str()),
+                (actual_start, tokens.last().unwrap().as_str()),
                 (start, last),
                 "{line}"
             );

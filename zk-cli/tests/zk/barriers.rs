@@ -3,39 +3,42 @@
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
-use crate::support::{Fixture, Running};
+use crate::support::{Fixture, Process};
 
 #[test]
-fn a_barrier_holds_up_whoever_waits_until_it_is_removed() {
-    let world = Fixture::start();
+fn barrier_blocks_waiters_until_removed() {
+    let fixture = Fixture::start();
     let wait = ["barrier", "/a/b", "wait"];
-    assert_eq!(world.text(&wait), "");
+    assert_eq!(fixture.zk_ok(&wait), "");
     for _ in 0..2 {
-        assert_eq!(world.text(&["barrier", "/a/b", "set"]), "");
+        assert_eq!(fixture.zk_ok(&["barrier", "/a/b", "set"]), "");
     }
-    let refused = world.zk(&[&wait[..], &["--timeout", "2s"]].concat());
-    let text = "zk: /a/b: not removed in time; a longer --timeout waits longer\n";
-    assert_eq!((refused.status, refused.err.as_str()), (75, text));
-    let limited = [&wait[..], &["--timeout", "1m"]].concat();
-    let waits = [world.running(&wait), world.running(&limited)];
+    let timed_out = fixture.zk(&[&wait[..], &["--timeout", "2s"]].concat());
+    let expected = "zk: /a/b: not removed in time; a longer --timeout waits longer\n";
+    assert_eq!(
+        (timed_out.status, timed_out.stderr.as_str()),
+        (75, expected)
+    );
+    let with_timeout = [&wait[..], &["--timeout", "1m"]].concat();
+    let waiters = [fixture.spawn_zk(&wait), fixture.spawn_zk(&with_timeout)];
     for _ in 0..2 {
-        assert_eq!(world.text(&["barrier", "/a/b", "remove"]), "");
+        assert_eq!(fixture.zk_ok(&["barrier", "/a/b", "remove"]), "");
     }
-    for ended in waits {
-        assert_eq!(ended.ended().status, 0);
+    for waiter in waiters {
+        assert_eq!(waiter.finish().status, 0);
     }
 }
 
-fn until_inside(world: &Fixture, count: usize) {
+fn wait_for_members(fixture: &Fixture, count: usize) {
     wait_until("so many members are there", || {
-        let nodes = world.zk(&["ls", "/a"]).out();
+        let nodes = fixture.zk(&["ls", "/a"]).stdout_text();
         nodes.lines().filter(|node| *node != "ready").count() == count
     });
 }
 
-fn member(world: &Fixture) -> Running {
+fn spawn_member(fixture: &Fixture) -> Process {
     let script = "echo $$; read line; exit 3";
-    world.running(&[
+    fixture.spawn_zk(&[
         "double-barrier",
         "/a",
         "--members",
@@ -48,22 +51,22 @@ fn member(world: &Fixture) -> Running {
 }
 
 #[test]
-fn commands_begin_together_and_end_together() {
-    let world = Fixture::start();
-    for (wait, remedy) in [
+fn double_barrier_members_enter_and_leave_together() {
+    let fixture = Fixture::start();
+    for (wait, hint) in [
         (&["--try"][..], "without --try this waits"),
         (&["--timeout", "2s"], "a longer --timeout waits longer"),
     ] {
-        let alone = world.zk(&[&["double-barrier", "/a", "--members", "2"], wait].concat());
-        let text = format!(
-            "zk: /a: not all members came in time; group /a members lists who is there, {remedy}\n"
+        let alone = fixture.zk(&[&["double-barrier", "/a", "--members", "2"], wait].concat());
+        let expected = format!(
+            "zk: /a: not all members came in time; group /a members lists who is there, {hint}\n"
         );
-        assert_eq!((alone.status, alone.err), (75, text));
+        assert_eq!((alone.status, alone.stderr), (75, expected));
     }
-    let mut first = member(&world);
-    until_inside(&world, 1);
+    let mut first = spawn_member(&fixture);
+    wait_for_members(&fixture, 1);
     let script = "echo 0; read line; \"$0\" create /done; exit 3";
-    let words = [
+    let args = [
         "double-barrier",
         "/a",
         "--members",
@@ -73,73 +76,75 @@ fn commands_begin_together_and_end_together() {
         "-c",
         script,
     ];
-    let mut second = world.running(&[&words[..], &[env!("CARGO_BIN_EXE_zk")]].concat());
+    let mut second = fixture.spawn_zk(&[&args[..], &[env!("CARGO_BIN_EXE_zk")]].concat());
     for member in [&mut first, &mut second] {
-        assert_ne!(member.line(), "");
-        assert_eq!(member.error_line(), "entered /a");
+        assert_ne!(member.read_line(), "");
+        assert_eq!(member.read_stderr_line(), "entered /a");
     }
-    first.write(b"\n");
-    second.write(b"\n");
-    let ran = first.ended();
-    assert_eq!((ran.status, ran.err.as_str()), (3, ""));
+    first.write_stdin(b"\n");
+    second.write_stdin(b"\n");
+    let output = first.finish();
+    assert_eq!((output.status, output.stderr.as_str()), (3, ""));
     assert_eq!(
-        world.zk(&["stat", "/done"]).status,
+        fixture.zk(&["stat", "/done"]).status,
         0,
         "it did not wait for the other one"
     );
-    assert_eq!(second.ended().status, 3);
-    until_inside(&world, 0);
+    assert_eq!(second.finish().status, 3);
+    wait_for_members(&fixture, 0);
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_the_others() {
-    let world = Fixture::start();
-    let words = ["double-barrier", "/a", "--members", "2", "-o", "json"];
-    let mut members = [world.running(&words), world.running(&words)];
+fn signal_interrupts_wait_to_leave_double_barrier() {
+    let fixture = Fixture::start();
+    let args = ["double-barrier", "/a", "--members", "2", "-o", "json"];
+    let mut members = [fixture.spawn_zk(&args), fixture.spawn_zk(&args)];
     for member in &mut members {
-        assert_eq!(member.line(), r#"{"event":"entered","path":"/a"}"#);
+        assert_eq!(member.read_line(), r#"{"event":"entered","path":"/a"}"#);
     }
     let [first, mut second] = members;
     first.signal("TERM");
-    let ran = first.ended();
-    let text =
+    let output = first.finish();
+    let expected =
         "zk: /a: SIGTERM came before all others had ended; they do not wait for this member\n";
-    assert_eq!((ran.status, ran.err.as_str()), (128 + 15, text));
-    second.end_input();
-    assert_eq!(second.ended().status, 0);
+    assert_eq!(
+        (output.status, output.stderr.as_str()),
+        (128 + 15, expected)
+    );
+    second.close_stdin();
+    assert_eq!(second.finish().status, 0);
 }
 
 #[test]
-fn a_member_whose_node_is_deleted_is_told_that_nobody_waited() {
-    let world = Fixture::start();
-    let mut members = [member(&world), member(&world)];
+fn double_barrier_member_fails_when_its_node_is_deleted() {
+    let fixture = Fixture::start();
+    let mut members = [spawn_member(&fixture), spawn_member(&fixture)];
     for member in &mut members {
-        assert_ne!(member.line(), "");
+        assert_ne!(member.read_line(), "");
     }
-    world.text(&["deleteall", "/a"]);
+    fixture.zk_ok(&["deleteall", "/a"]);
     for mut member in members {
-        member.write(b"\n");
-        let ran = member.ended();
-        assert_eq!(ran.status, 76);
-        let text = "entered /a\nzk: /a: the others did not wait for this member, because its node was deleted; run all of them again\n";
-        assert_eq!(ran.err, text);
+        member.write_stdin(b"\n");
+        let output = member.finish();
+        assert_eq!(output.status, 76);
+        let expected = "entered /a\nzk: /a: the others did not wait for this member, because its node was deleted; run all of them again\n";
+        assert_eq!(output.stderr, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Curator"]
-async fn java_programs_are_members_of_a_double_barrier() {
+async fn double_barrier_interoperates_with_curator() {
     let curator = Curator::shared().unwrap();
-    let world = Fixture::start();
-    let theirs = curator.connect(world.addr).await;
+    let fixture = Fixture::start();
+    let java = curator.connect(fixture.addr).await;
     let recipe = Recipe::DoubleBarrier(2);
-    let mut ours = member(&world);
-    theirs
-        .acquire(recipe, "/a", WAIT_TIMEOUT)
+    let mut cli = spawn_member(&fixture);
+    java.acquire(recipe, "/a", WAIT_TIMEOUT)
         .await
         .expect("both are there");
-    assert_ne!(ours.line(), "");
-    ours.write(b"\n");
-    theirs.release(recipe, "/a").await;
-    assert_eq!(ours.ended().status, 3);
+    assert_ne!(cli.read_line(), "");
+    cli.write_stdin(b"\n");
+    java.release(recipe, "/a").await;
+    assert_eq!(cli.finish().status, 3);
 }

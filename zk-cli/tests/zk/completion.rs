@@ -8,58 +8,58 @@ use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
 /// Starts a shell at a terminal, with `zk` on its `PATH`.
-fn start(shell: &str, arguments: &[&str], world: &Fixture) -> Terminal {
+fn start_shell(shell: &str, args: &[&str], fixture: &Fixture) -> Terminal {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_zk"));
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new(shell);
     command
-        .args(arguments)
+        .args(args)
         .env(
             "PATH",
             format!("{}:{path}", program.parent().expect("a folder").display()),
         )
         .env("PS1", "ready> ")
-        .env("ZK_SERVERS", world.addr.to_string());
+        .env("ZK_SERVERS", fixture.addr.to_string());
     Terminal::start(&command)
 }
 
-fn completes(terminal: &mut Terminal) {
+fn assert_completes_command_and_path(terminal: &mut Terminal) {
     // Some shells show the list below the line that they complete.
     let has_line = |end: &'static str| {
         move |screen: &str| screen.lines().any(|line| line.trim_end().ends_with(end))
     };
-    terminal.press("zk getA\t");
-    terminal.shows("getAllChildrenNumber");
-    terminal.press("c\t");
-    terminal.becomes("the command is complete", has_line("zk getAcl"));
-    terminal.press("/oth\t");
-    terminal.becomes("the path is complete", has_line("zk getAcl /other"));
-    terminal.press("\r");
-    terminal.shows("world:anyone:cdrwa");
+    terminal.send_keys("zk getA\t");
+    terminal.wait_for_text("getAllChildrenNumber");
+    terminal.send_keys("c\t");
+    terminal.wait_for_screen("the command is complete", has_line("zk getAcl"));
+    terminal.send_keys("/oth\t");
+    terminal.wait_for_screen("the path is complete", has_line("zk getAcl /other"));
+    terminal.send_keys("\r");
+    terminal.wait_for_text("world:anyone:cdrwa");
 }
 
-fn world() -> Fixture {
-    let world = Fixture::start();
-    world.text(&["create", "-p", "/app/a"]);
-    world.text(&["create", "/other"]);
-    world
+fn populated_fixture() -> Fixture {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "-p", "/app/a"]);
+    fixture.zk_ok(&["create", "/other"]);
+    fixture
 }
 
 #[test]
 fn bash_completes_commands_and_paths() {
-    let world = world();
-    let mut bash = start("bash", &["--norc", "--noprofile", "-i"], &world);
-    bash.press(
+    let fixture = populated_fixture();
+    let mut bash = start_shell("bash", &["--norc", "--noprofile", "-i"], &fixture);
+    bash.send_keys(
         "bind 'set show-all-if-ambiguous on'; source <(zk completion bash); echo read$((1))\r",
     );
-    bash.shows("read1\n");
-    completes(&mut bash);
+    bash.wait_for_text("read1\n");
+    assert_completes_command_and_path(&mut bash);
 }
 
 /// Names of nodes are text of others: what stands there must not be run.
 #[test]
-fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
-    let world = Fixture::start();
+fn bash_quotes_node_names_and_handles_servers_with_ports() {
+    let fixture = Fixture::start();
     for name in [
         "run;touch pwned",
         "dollar$(touch pwned)",
@@ -67,21 +67,21 @@ fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
         "port:a",
         "port:b",
     ] {
-        world.text(&["create", "-p", &format!("/odd/{name}"), name]);
+        fixture.zk_ok(&["create", "-p", &format!("/odd/{name}"), name]);
     }
-    let folder = TempDir::new().unwrap();
-    let mut bash = start("bash", &["--norc", "--noprofile", "-i"], &world);
+    let dir = TempDir::new().unwrap();
+    let mut bash = start_shell("bash", &["--norc", "--noprofile", "-i"], &fixture);
     // `clear` belongs to ncurses, which may not be installed.
-    bash.press("clear() { printf '\\033[H\\033[2J'; }\r");
+    bash.send_keys("clear() { printf '\\033[H\\033[2J'; }\r");
     let prepare = format!(
         "cd {}; source <(zk completion bash); unset ZK_SERVERS; clear",
-        folder.path().display()
+        dir.path().display()
     );
-    bash.press(&format!("{prepare}; echo read$((1))\r"));
-    bash.becomes("bash is ready", |screen| screen.starts_with("read1\n"));
+    bash.send_keys(&format!("{prepare}; echo read$((1))\r"));
+    bash.wait_for_screen("bash is ready", |screen| screen.starts_with("read1\n"));
     let servers = [
-        format!("-s {}", world.addr),
-        format!("--servers={}", world.addr),
+        format!("-s {}", fixture.addr),
+        format!("--servers={}", fixture.addr),
     ];
     for (typed, servers, data) in [
         ("/odd/ru", &servers[0], "run;touch pwned"),
@@ -92,49 +92,49 @@ fn bash_quotes_the_names_of_nodes_and_knows_servers_with_ports() {
         ("/odd/port:", &servers[0], "port:"),
     ] {
         let rest = if data == "port:" { "b" } else { "" };
-        bash.press(&format!("clear; zk {servers} get {typed}\t{rest}\r"));
-        let answer = format!("{data}{rest}\nready>");
-        bash.becomes(&answer, |screen| screen.starts_with(&answer));
+        bash.send_keys(&format!("clear; zk {servers} get {typed}\t{rest}\r"));
+        let expected = format!("{data}{rest}\nready>");
+        bash.wait_for_screen(&expected, |screen| screen.starts_with(&expected));
     }
-    assert!(!folder.path().join("pwned").exists());
+    assert!(!dir.path().join("pwned").exists());
 }
 
 #[test]
 #[ignore = "needs zsh"]
 fn zsh_completes_commands_and_paths() {
-    let world = world();
-    let mut zsh = start("zsh", &["-f", "-i"], &world);
-    zsh.press(
+    let fixture = populated_fixture();
+    let mut zsh = start_shell("zsh", &["-f", "-i"], &fixture);
+    zsh.send_keys(
         "autoload -U compinit; compinit -D -u; source <(zk completion zsh); echo read$((1))\r",
     );
-    zsh.shows("read1\n");
-    completes(&mut zsh);
+    zsh.wait_for_text("read1\n");
+    assert_completes_command_and_path(&mut zsh);
 }
 
 #[test]
 #[ignore = "needs fish"]
 fn fish_completes_commands_and_paths() {
-    let world = world();
-    let mut fish = start("fish", &["--no-config"], &world);
-    fish.press("zk completion fish | source; echo read(math 0 + 1)\r");
-    fish.shows("read1\n");
-    completes(&mut fish);
+    let fixture = populated_fixture();
+    let mut fish = start_shell("fish", &["--no-config"], &fixture);
+    fish.send_keys("zk completion fish | source; echo read(math 0 + 1)\r");
+    fish.wait_for_text("read1\n");
+    assert_completes_command_and_path(&mut fish);
 }
 
 #[test]
-fn manual_pages_are_written_for_all_commands() {
-    let world = Fixture::start();
-    let folder = TempDir::new().unwrap();
-    world.text(&["man".as_ref(), folder.path().as_os_str()]);
-    let page = std::fs::read_to_string(folder.path().join("zk-lock.1")).unwrap();
+fn man_generates_main_and_subcommand_pages() {
+    let fixture = Fixture::start();
+    let dir = TempDir::new().unwrap();
+    fixture.zk_ok(&["man".as_ref(), dir.path().as_os_str()]);
+    let page = std::fs::read_to_string(dir.path().join("zk-lock.1")).unwrap();
     assert!(
         page.contains(".TH") && page.contains("zk lock /locks/report"),
         "{page}"
     );
-    let main = std::fs::read_to_string(folder.path().join("zk.1")).unwrap();
-    assert_eq!(world.text(&["man"]), main);
-    let nowhere = zk(world.addr, &["man", "/nowhere/at/all"])
+    let main_page = std::fs::read_to_string(dir.path().join("zk.1")).unwrap();
+    assert_eq!(fixture.zk_ok(&["man"]), main_page);
+    let missing_dir = zk(fixture.addr, &["man", "/nowhere/at/all"])
         .output()
         .unwrap();
-    assert_eq!(nowhere.status.code(), Some(1));
+    assert_eq!(missing_dir.status.code(), Some(1));
 }

@@ -11,15 +11,15 @@ use testkit::apache::Distribution;
 use testkit::process::{Signal, send_signal};
 use testkit::wait::wait_until;
 
-use crate::support::{Fixture, Running, zk};
+use crate::support::{Fixture, Process, zk};
 use crate::terminal::Terminal;
 
 /// A shell at a terminal, that has a home of its own.
-fn shell(world: &Fixture, home: &TempDir) -> Terminal {
-    let mut command = zk(world.addr, &["shell"]);
+fn start_shell(fixture: &Fixture, home: &TempDir) -> Terminal {
+    let mut command = zk(fixture.addr, &["shell"]);
     command.env("XDG_STATE_HOME", home.path());
     let terminal = Terminal::start(&command);
-    terminal.shows(") 0] ");
+    terminal.wait_for_text(") 0] ");
     terminal
 }
 
@@ -30,115 +30,115 @@ fn after_prompt(screen: &str) -> &str {
 
 #[test]
 fn tab_completes_commands_and_paths() {
-    let world = Fixture::start();
+    let fixture = Fixture::start();
     for path in ["/app", "/app/config", "/app/my file", "/other"] {
-        world.text(&["create", path, "on"]);
+        fixture.zk_ok(&["create", path, "on"]);
     }
     let home = TempDir::new().unwrap();
-    let mut terminal = shell(&world, &home);
-    terminal.press("getA\t");
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("getA\t");
     // There are two of them.
-    terminal.shows("getAllChildrenNumber");
-    terminal.press("c\t");
-    terminal.becomes("the command is complete", |screen| {
+    terminal.wait_for_text("getAllChildrenNumber");
+    terminal.send_keys("c\t");
+    terminal.wait_for_screen("the command is complete", |screen| {
         after_prompt(screen) == "getAcl"
     });
-    terminal.press(" /ap\t");
-    terminal.becomes("the path is complete", |screen| {
+    terminal.send_keys(" /ap\t");
+    terminal.wait_for_screen("the path is complete", |screen| {
         after_prompt(screen) == "getAcl /app"
     });
-    terminal.press("\r");
-    terminal.shows("world:anyone:cdrwa\n");
-    terminal.shows("(CONNECTED) 1] ");
+    terminal.send_keys("\r");
+    terminal.wait_for_text("world:anyone:cdrwa\n");
+    terminal.wait_for_text("(CONNECTED) 1] ");
     // Where there is a space, quotation marks.
-    terminal.press("get /app/m\t\r");
-    terminal.shows("get \"/app/my file\"\non\n");
-    terminal.press("\x04");
-    assert_eq!(terminal.ended(), 0);
+    terminal.send_keys("get /app/m\t\r");
+    terminal.wait_for_text("get \"/app/my file\"\non\n");
+    terminal.send_keys("\x04");
+    assert_eq!(terminal.wait(), 0);
 }
 
 #[test]
-fn events_are_told_above_the_line_that_is_typed() {
-    let mut world = Fixture::start();
+fn events_are_printed_above_input_line() {
+    let mut fixture = Fixture::start();
     let home = TempDir::new().unwrap();
-    let mut terminal = shell(&world, &home);
-    terminal.press("addWatch /app\r");
-    terminal.shows(") 1] ");
-    terminal.press("get /a");
-    world.text(&["create", "/app", "x"]);
-    terminal.becomes("the event, and the line below it", |screen| {
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("addWatch /app\r");
+    terminal.wait_for_text(") 1] ");
+    terminal.send_keys("get /a");
+    fixture.zk_ok(&["create", "/app", "x"]);
+    terminal.wait_for_screen("the event, and the line below it", |screen| {
         screen.contains("created /app\n") && after_prompt(screen) == "get /a"
     });
-    terminal.press("pp\r");
-    terminal.shows("\nx\n");
+    terminal.send_keys("pp\r");
+    terminal.wait_for_text("\nx\n");
 
-    world.target.kill().unwrap();
-    terminal.shows("suspended session=0x");
-    world.target.restart().unwrap();
-    terminal.shows("\nconnected session=0x");
-    terminal.press("removewatches /app\rremovewatches /app\r");
-    terminal.shows("zk: /app: this shell has no such watch there");
-    terminal.press("quit\r");
-    assert_eq!(terminal.ended(), 0);
+    fixture.target.kill().unwrap();
+    terminal.wait_for_text("suspended session=0x");
+    fixture.target.restart().unwrap();
+    terminal.wait_for_text("\nconnected session=0x");
+    terminal.send_keys("removewatches /app\rremovewatches /app\r");
+    terminal.wait_for_text("zk: /app: this shell has no such watch there");
+    terminal.send_keys("quit\r");
+    assert_eq!(terminal.wait(), 0);
 }
 
 #[test]
-fn ctrl_c_ends_a_command_and_not_the_shell() {
-    let world = Fixture::start();
+fn ctrl_c_cancels_command_without_exiting_shell() {
+    let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
-    let mut terminal = shell(&world, &home);
-    terminal.press("create -e /mine\rwatch /a\r");
-    terminal.shows("watching /a");
-    terminal.press("\x03");
-    terminal.shows(") 2] ");
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("create -e /mine\rwatch /a\r");
+    terminal.wait_for_text("watching /a");
+    terminal.send_keys("\x03");
+    terminal.wait_for_text(") 2] ");
     // The lock is held by a process of its own, with a session of its own.
-    terminal.press("lock /l\r");
-    terminal.shows("acquired /l token=");
-    assert_eq!(world.text(&["participants", "/l"]).lines().count(), 1);
-    terminal.press("\x03");
-    terminal.shows(") 3] ");
-    assert_eq!(world.text(&["participants", "/l"]), "");
+    terminal.send_keys("lock /l\r");
+    terminal.wait_for_text("acquired /l token=");
+    assert_eq!(fixture.zk_ok(&["participants", "/l"]).lines().count(), 1);
+    terminal.send_keys("\x03");
+    terminal.wait_for_text(") 3] ");
+    assert_eq!(fixture.zk_ok(&["participants", "/l"]), "");
     // A line that is given up has no number.
-    terminal.press("deleteall /\x03");
-    terminal.becomes("a new line", |screen| screen.matches(") 3] ").count() == 2);
-    terminal.press("getEphemerals\r");
-    terminal.shows("getEphemerals\n/mine\n");
-    terminal.press("lock /l -- sh -c 'exit 3'\r");
-    terminal.shows(") 5] ");
-    terminal.press("\x04");
-    assert_eq!(terminal.ended(), 0);
-    assert_eq!(world.text(&["ls"]), "l\nzookeeper\n");
+    terminal.send_keys("deleteall /\x03");
+    terminal.wait_for_screen("a new line", |screen| screen.matches(") 3] ").count() == 2);
+    terminal.send_keys("getEphemerals\r");
+    terminal.wait_for_text("getEphemerals\n/mine\n");
+    terminal.send_keys("lock /l -- sh -c 'exit 3'\r");
+    terminal.wait_for_text(") 5] ");
+    terminal.send_keys("\x04");
+    assert_eq!(terminal.wait(), 0);
+    assert_eq!(fixture.zk_ok(&["ls"]), "l\nzookeeper\n");
 }
 
 #[test]
-fn lines_are_remembered_and_done_again() {
-    let world = Fixture::start();
+fn history_supports_redo_and_persists_across_runs() {
+    let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
-    let mut terminal = shell(&world, &home);
-    terminal.press("create -s /n-\rredo 0\rls /\r");
-    terminal.shows("n-0000000000\nn-0000000001\nzookeeper\n");
-    terminal.press("addauth digest bob:secret\rhistory\r");
-    terminal.shows("0 - create -s /n-\n1 - create -s /n-\n2 - ls /\n");
-    terminal.press("quit\r");
-    assert_eq!(terminal.ended(), 0);
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("create -s /n-\rredo 0\rls /\r");
+    terminal.wait_for_text("n-0000000000\nn-0000000001\nzookeeper\n");
+    terminal.send_keys("addauth digest bob:secret\rhistory\r");
+    terminal.wait_for_text("0 - create -s /n-\n1 - create -s /n-\n2 - ls /\n");
+    terminal.send_keys("quit\r");
+    assert_eq!(terminal.wait(), 0);
 
-    let mut terminal = shell(&world, &home);
+    let mut terminal = start_shell(&fixture, &home);
     // quit, history and ls: the line with the password was not kept.
-    terminal.press("\x1b[A\x1b[A\x1b[A");
-    terminal.becomes("the third line from the end", |screen| {
+    terminal.send_keys("\x1b[A\x1b[A\x1b[A");
+    terminal.wait_for_screen("the third line from the end", |screen| {
         after_prompt(screen) == "ls /"
     });
-    terminal.press("\r");
-    terminal.shows("n-0000000001\nzookeeper\n");
+    terminal.send_keys("\r");
+    terminal.wait_for_text("n-0000000001\nzookeeper\n");
 }
 
 #[test]
 fn history_file_is_private_and_has_no_passwords() {
-    let (world, home) = (Fixture::start(), TempDir::new().unwrap());
-    let mut terminal = shell(&world, &home);
-    terminal.press("addauth digest bob:hunter2\rcreate /a x auth:bob:hunter2:cdrwa\r");
-    terminal.press("setAcl /a world:anyone:r,auth:bob:hunter2:cdrwa\rls /\rquit\r");
-    assert_eq!(terminal.ended(), 0);
+    let (fixture, home) = (Fixture::start(), TempDir::new().unwrap());
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("addauth digest bob:hunter2\rcreate /a x auth:bob:hunter2:cdrwa\r");
+    terminal.send_keys("setAcl /a world:anyone:r,auth:bob:hunter2:cdrwa\rls /\rquit\r");
+    assert_eq!(terminal.wait(), 0);
     let file = home.path().join("zk/history");
     let history = std::fs::read_to_string(&file).unwrap();
     assert!(history.ends_with("ls /\nquit\n"), "{history}");
@@ -148,8 +148,8 @@ fn history_file_is_private_and_has_no_passwords() {
 }
 
 #[test]
-fn passwords_appear_neither_in_errors_nor_in_the_history_listing() {
-    let world = Fixture::start();
+fn passwords_do_not_appear_in_errors_or_history() {
+    let fixture = Fixture::start();
     let script = "addauth digest bob:hunter2\n\
                   addauth digest bob hunter2\n\
                   setAcl /a auth:bob:pass,hunter2:cdrwa\n\
@@ -159,31 +159,35 @@ fn passwords_appear_neither_in_errors_nor_in_the_history_listing() {
                   create /a some data auth:bob:hunter2:cdrwa\n\
                   redo 0\n\
                   history\n";
-    let ran = world.zk_with(script.as_bytes(), &["shell"]);
-    assert_eq!(ran.err.lines().count(), 6, "{}", ran.err);
-    assert!(ran.out().contains("8 - history"), "{}", ran.out());
-    let mut shown = ran.out() + &ran.err;
-    for words in [
+    let output = fixture.zk_with_input(script.as_bytes(), &["shell"]);
+    assert_eq!(output.stderr.lines().count(), 6, "{}", output.stderr);
+    assert!(
+        output.stdout_text().contains("8 - history"),
+        "{}",
+        output.stdout_text()
+    );
+    let mut printed = output.stdout_text() + &output.stderr;
+    for args in [
         &["--auth", "digest", "bob:hunter2", "ls", "/"][..],
         &["ls", "/", "digest:bob:hunter2"],
         &["lock", "/a", "--auth=digest:bob", "hunter2"],
     ] {
-        let ran = world.zk(words);
-        assert_eq!(ran.status, 2, "{}", ran.err);
-        shown += &ran.err;
+        let output = fixture.zk(args);
+        assert_eq!(output.status, 2, "{}", output.stderr);
+        printed += &output.stderr;
     }
     assert!(
-        !shown.contains("hunter2") && !shown.contains('@'),
-        "{shown}"
+        !printed.contains("hunter2") && !printed.contains('@'),
+        "{printed}"
     );
 }
 
 #[test]
 fn cve_2016_5017_shell_handles_lines_of_any_length() {
-    let world = Fixture::start();
+    let fixture = Fixture::start();
     let long = "x".repeat(2 << 20);
     let script = format!("{long}\nget /{long}\ncreate /a '{long}\ncreate /after\n");
-    let mut shell = zk(world.addr, &["shell"]);
+    let mut shell = zk(fixture.addr, &["shell"]);
     // Files, because the errors would fill a pipe while the script is still being written.
     let dir = TempDir::new().unwrap();
     let (input, errors) = (dir.path().join("script"), dir.path().join("errors"));
@@ -191,61 +195,61 @@ fn cve_2016_5017_shell_handles_lines_of_any_length() {
     shell.stdin(File::open(input).unwrap());
     shell.stderr(File::create(errors).unwrap());
     assert_eq!(shell.output().unwrap().status.code(), Some(2));
-    assert_eq!(world.text(&["ls", "/"]), "after\nzookeeper\n");
+    assert_eq!(fixture.zk_ok(&["ls", "/"]), "after\nzookeeper\n");
 }
 
 #[test]
-fn scripts_for_zkcli_run() {
-    let world = Fixture::start();
+fn zkcli_script_produces_expected_output() {
+    let fixture = Fixture::start();
     let script = include_bytes!("zkcli.script");
-    let ran = world.zk_with(script, &["shell"]);
+    let output = fixture.zk_with_input(script, &["shell"]);
     // The event of a write comes before or behind the answer to it.
     let is_event = |line: &&str| {
         ["created ", "changed ", "children "]
             .iter()
             .any(|event| line.starts_with(event))
     };
-    let (events, answers): (Vec<_>, Vec<_>) =
+    let (events, replies): (Vec<_>, Vec<_>) =
         include_str!("zkcli.answers").lines().partition(is_event);
-    let out = ran.out();
+    let stdout = output.stdout_text();
     assert_eq!(
-        out.lines().partition::<Vec<_>, _>(is_event),
-        (events, answers),
+        stdout.lines().partition::<Vec<_>, _>(is_event),
+        (events, replies),
         "{}",
-        ran.err
+        output.stderr
     );
     let errors = [
         "line 7: /app: the node exists already; set changes its data",
         "line 27: /app/a: this shell has no such watch there",
     ];
     let errors = errors.map(|error| format!("zk: {error}\n")).concat();
-    assert_eq!((ran.err, ran.status), (errors, 1));
+    assert_eq!((output.stderr, output.status), (errors, 1));
 }
 
 #[test]
-fn a_script_can_end_at_the_first_line_that_fails() {
-    let world = Fixture::start();
+fn script_stops_at_first_error_only_with_e_flag() {
+    let fixture = Fixture::start();
     let script = b"get /a\ncreate /a\n";
-    let ran = world.zk_with(script, &["shell", "-e"]);
-    assert_eq!((ran.status, ran.out().as_str()), (1, ""));
-    let ran = world.zk_with(script, &["shell"]);
-    assert_eq!((ran.status, ran.out().as_str()), (1, "/a\n"));
+    let output = fixture.zk_with_input(script, &["shell", "-e"]);
+    assert_eq!((output.status, output.stdout_text().as_str()), (1, ""));
+    let output = fixture.zk_with_input(script, &["shell"]);
+    assert_eq!((output.status, output.stdout_text().as_str()), (1, "/a\n"));
     let script = b"set /a --file -\nqueue /q put\nlock /l\nlock /l -- echo held\nnothing\n";
-    let ran = world.zk_with(script, &["shell"]);
-    assert_eq!(ran.out(), "held\n");
-    let whys: Vec<_> = ran
-        .err
+    let output = fixture.zk_with_input(script, &["shell"]);
+    assert_eq!(output.stdout_text(), "held\n");
+    let stdin_errors: Vec<_> = output
+        .stderr
         .lines()
         .filter(|line| line.contains("standard input"))
         .collect();
-    assert_eq!(whys.len(), 3, "{}", ran.err);
-    assert_eq!(ran.status, 2);
+    assert_eq!(stdin_errors.len(), 3, "{}", output.stderr);
+    assert_eq!(output.status, 2);
 }
 
 /// The judge of scripts is ZooKeeper's own shell.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn scripts_leave_the_same_nodes_as_zkcli() {
+fn script_produces_same_tree_as_zkcli() {
     let distribution = Distribution::from_env().unwrap();
     // Without those whose version differs from server to server, and in words that both shells have.
     let script = "create /app \"hello world\" world:anyone:cdrwa\nset /app {\"x\":1}\ncreate /app/a 'it is \"q\"'\ncreate /app/b\n\
@@ -254,9 +258,9 @@ fn scripts_leave_the_same_nodes_as_zkcli() {
                   delquota -b /app/b\nsetquota -N 3 /app/container\ndelquota /app/container\nsetquota -n 3 /app\n\
                   addauth digest bob:secret\ncreate /secret x auth::cdrwa\nsetAcl /app/a ip:127.0.0.1:cdrwa,world:anyone:r\n\
                   create /old\ncreate /old/a\ncreate /old/a/b\ndeleteall /old\nquit\n";
-    let left = |run: &dyn Fn(&Fixture) -> Command| {
-        let world = Fixture::start();
-        let mut process = run(&world);
+    let final_state = |run: &dyn Fn(&Fixture) -> Command| {
+        let fixture = Fixture::start();
+        let mut process = run(&fixture);
         let mut process = process
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -270,62 +274,65 @@ fn scripts_leave_the_same_nodes_as_zkcli() {
             .write_all(script.as_bytes())
             .unwrap();
         process.wait().unwrap();
-        let nodes = world.text(&["--auth", "digest:bob:secret", "export", "/"]);
-        let quotas = world.text(&["ls", "-R", "/zookeeper/quota"]);
+        let nodes = fixture.zk_ok(&["--auth", "digest:bob:secret", "export", "/"]);
+        let quotas = fixture.zk_ok(&["ls", "-R", "/zookeeper/quota"]);
         let limits = quotas.lines().filter(|path| path.contains("zookeeper_"));
         let limits: Vec<_> = limits
-            .map(|path| format!("{path} {}", world.text(&["get", path])))
+            .map(|path| format!("{path} {}", fixture.zk_ok(&["get", path])))
             .collect();
         (nodes, quotas.clone(), limits)
     };
-    let theirs = left(&|world| distribution.shell(world.addr));
-    assert!(theirs.0.lines().count() > 6, "{theirs:?}");
-    assert_eq!(left(&|world| zk(world.addr, &["shell"])), theirs);
+    let expected = final_state(&|fixture| distribution.shell(fixture.addr));
+    assert!(expected.0.lines().count() > 6, "{expected:?}");
+    assert_eq!(
+        final_state(&|fixture| zk(fixture.addr, &["shell"])),
+        expected
+    );
 }
 
 #[test]
-fn wrong_credentials_cost_no_session() {
-    let world = Fixture::start();
+fn rejected_addauth_keeps_session() {
+    let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
-    let mut terminal = shell(&world, &home);
-    terminal.press("addauth digest bob:secret\rcreate -e /mine\raddauth nosuch scheme\r");
-    terminal.shows("zk: the servers refuse the credentials");
-    terminal.press("whoami\rgetEphemerals\r");
-    terminal.shows("getEphemerals\n/mine\n");
-    terminal.shows("digest:bob");
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("addauth digest bob:secret\rcreate -e /mine\raddauth nosuch scheme\r");
+    terminal.wait_for_text("zk: the servers refuse the credentials");
+    terminal.send_keys("whoami\rgetEphemerals\r");
+    terminal.wait_for_text("getEphemerals\n/mine\n");
+    terminal.wait_for_text("digest:bob");
 }
 
 /// As at a terminal that Ctrl-S holds up.
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn a_session_goes_on_while_nobody_reads() {
-    let world = Fixture::start();
-    world.text(&["create", "/big", &"x".repeat(100_000)]);
-    let mut shell = world.running(&["--session-timeout", "4s", "shell"]);
-    shell.write(b"create -e /mine\n");
-    assert_eq!(shell.line(), "/mine");
+fn session_stays_alive_while_stdout_is_blocked() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/big", &"x".repeat(100_000)]);
+    let mut shell = fixture.spawn_zk(&["--session-timeout", "4s", "shell"]);
+    shell.write_stdin(b"create -e /mine\n");
+    assert_eq!(shell.read_line(), "/mine");
     // More than a pipe holds.
-    shell.write(b"get /big\nget /big\nget /big\n");
-    let session = world.text(&["stat", "/mine"]);
+    shell.write_stdin(b"get /big\nget /big\nget /big\n");
+    let session = fixture.zk_ok(&["stat", "/mine"]);
     let timeouts = 3;
-    let mut other = world.running(&["--session-timeout", "4s", "create", "-e", "/clock"]);
-    assert_eq!(other.line(), "/clock");
+    let mut timer = fixture.spawn_zk(&["--session-timeout", "4s", "create", "-e", "/clock"]);
+    assert_eq!(timer.read_line(), "/clock");
     for _ in 0..timeouts {
         // The server ends the session of a process that stands still, and takes its time for that.
-        other.signal("STOP");
+        timer.signal("STOP");
         wait_until("a session timeout is over", || {
-            world.zk(&["stat", "/clock"]).status == 1
+            fixture.zk(&["stat", "/clock"]).status == 1
         });
-        other.signal("CONT");
-        other = world.running(&["--session-timeout", "4s", "create", "-e", "/clock"]);
-        assert_eq!(other.line(), "/clock");
+        timer.signal("CONT");
+        timer = fixture.spawn_zk(&["--session-timeout", "4s", "create", "-e", "/clock"]);
+        assert_eq!(timer.read_line(), "/clock");
     }
-    assert_eq!(world.text(&["stat", "/mine"]), session);
+    assert_eq!(fixture.zk_ok(&["stat", "/mine"]), session);
 }
 
 #[test]
-fn a_signal_leaves_the_terminal_in_order() {
-    let world = Fixture::start();
+fn sigterm_restores_terminal_settings() {
+    let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
     let mut command = Command::new("sh");
     let zk = env!("CARGO_BIN_EXE_zk");
@@ -334,17 +341,17 @@ fn a_signal_leaves_the_terminal_in_order() {
     );
     command
         .args(["-c", &script])
-        .env("ZK_SERVERS", world.addr.to_string())
+        .env("ZK_SERVERS", fixture.addr.to_string())
         .env("XDG_STATE_HOME", home.path());
     let mut terminal = Terminal::start(&command);
-    terminal.shows(") 0] ");
+    terminal.wait_for_text(") 0] ");
     // It does not stop, and its session goes on.
-    terminal.press("create -e /mine\r\x1a");
-    terminal.shows("\n/mine\n");
+    terminal.send_keys("create -e /mine\r\x1a");
+    terminal.wait_for_text("\n/mine\n");
     let pid = std::fs::read_to_string(home.path().join("pid")).unwrap();
     send_signal(pid.trim().parse().unwrap(), Signal::SIGTERM);
-    terminal.shows("status=143\n");
-    terminal.becomes("lines are edited by the terminal", |screen| {
+    terminal.wait_for_text("status=143\n");
+    terminal.wait_for_screen("lines are edited by the terminal", |screen| {
         let settings = screen.split_whitespace();
         let settings: Vec<_> = settings
             .map(|setting| setting.trim_end_matches(';'))
@@ -353,59 +360,59 @@ fn a_signal_leaves_the_terminal_in_order() {
             .iter()
             .all(|setting| settings.contains(setting))
     });
-    assert_eq!(world.text(&["ls"]), "zookeeper\n");
+    assert_eq!(fixture.zk_ok(&["ls"]), "zookeeper\n");
 }
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
 fn script_stops_when_no_server_is_reachable() {
-    let world = Fixture::start();
-    let nobody = zk(world.addr, &["-s", "127.0.0.1:1", "shell"]);
-    let mut nobody = Running::start(nobody);
-    nobody.write(b"ls /\nls /\n");
-    let ran = nobody.ended();
+    let fixture = Fixture::start();
+    let shell = zk(fixture.addr, &["-s", "127.0.0.1:1", "shell"]);
+    let mut shell = Process::spawn(shell);
+    shell.write_stdin(b"ls /\nls /\n");
+    let output = shell.finish();
     assert_eq!(
-        (ran.status, ran.err.lines().count()),
+        (output.status, output.stderr.lines().count()),
         (69, 1),
         "{}",
-        ran.err
+        output.stderr
     );
 }
 
 #[test]
-fn a_script_ends_where_nothing_more_can_be_done() {
-    let world = Fixture::start();
-    world.text(&["create", "/a", "x"]);
-    let mut unread = world.running(&["shell"]);
-    unread.write(b"get /a\n");
-    assert_eq!(unread.line(), "x");
-    unread.close_output();
-    unread.write(b"get /a\ncreate /never\n");
-    assert_eq!(unread.ended().status, 141);
-    assert_eq!(world.text(&["ls"]), "a\nzookeeper\n");
+fn script_stops_on_closed_stdout_but_not_on_invalid_utf8() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "x"]);
+    let mut shell = fixture.spawn_zk(&["shell"]);
+    shell.write_stdin(b"get /a\n");
+    assert_eq!(shell.read_line(), "x");
+    shell.close_stdout();
+    shell.write_stdin(b"get /a\ncreate /never\n");
+    assert_eq!(shell.finish().status, 141);
+    assert_eq!(fixture.zk_ok(&["ls"]), "a\nzookeeper\n");
 
-    let ran = world.zk_with(
+    let output = fixture.zk_with_input(
         b"set /a caf\xe9\nset -v -1 /a y\nls -R -s -w /a\n",
         &["shell"],
     );
     assert_eq!(
         (
-            ran.status,
-            ran.err.contains("line 1: the line is no UTF-8 text")
+            output.status,
+            output.stderr.contains("line 1: the line is no UTF-8 text")
         ),
         (2, true),
         "{}",
-        ran.err
+        output.stderr
     );
-    assert_eq!(world.text(&["get", "/a"]), "y");
+    assert_eq!(fixture.zk_ok(&["get", "/a"]), "y");
 }
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn every_command_of_zkcli_is_there_with_its_options() {
+fn shell_supports_every_zkcli_command_and_option() {
     let distribution = Distribution::from_env().unwrap();
-    let world = Fixture::start();
-    let mut process = distribution.shell(world.addr);
+    let fixture = Fixture::start();
+    let mut process = distribution.shell(fixture.addr);
     let process = process
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -422,18 +429,18 @@ fn every_command_of_zkcli_is_there_with_its_options() {
     assert!(commands.len() > 25, "{usage}");
     for command in commands {
         let (name, rest) = command.split_once(' ').unwrap_or((command, ""));
-        let help = world.zk_with(format!("help {name}\n").as_bytes(), &["shell"]);
-        assert_eq!(help.status, 0, "{name}: {}", help.err);
+        let help = fixture.zk_with_input(format!("help {name}\n").as_bytes(), &["shell"]);
+        assert_eq!(help.status, 0, "{name}: {}", help.stderr);
         let options = rest
             .split(['[', ' ', '|', ']'])
             .filter(|word| word.starts_with('-') && word.len() > 1);
         for option in options {
-            let help = help.out();
-            let has_it = help.split([' ', ',', '\n']).any(|word| {
+            let help = help.stdout_text();
+            let is_documented = help.split([' ', ',', '\n']).any(|word| {
                 word.trim_start_matches('-') == option.trim_start_matches('-')
                     && word.starts_with('-')
             });
-            assert!(has_it, "{name} {option}: {help}");
+            assert!(is_documented, "{name} {option}: {help}");
         }
     }
 }

@@ -16,8 +16,8 @@ const COLUMNS: NonZero<u16> = NonZero::new(120).expect("it is not 0");
 
 /// A process that has a terminal. Dropping it ends the process.
 pub(crate) struct Terminal {
-    process: Child,
-    keys: File,
+    child: Child,
+    master: File,
     screen: Arc<(Mutex<Parser>, Condvar)>,
 }
 
@@ -30,78 +30,79 @@ impl Terminal {
             ws_xpixel: 0,
             ws_ypixel: 0,
         };
-        let ends = openpty(&size, None).expect("a terminal");
-        let stream = || File::from(ends.slave.try_clone().expect("a file descriptor"));
+        let pty = openpty(&size, None).expect("a terminal");
+        let stream = || File::from(pty.slave.try_clone().expect("a file descriptor"));
         // In a session of its own, so that Ctrl-C there becomes a signal for this process and its children alone.
-        let mut own_session = Command::new("setsid");
-        own_session.args(["--ctty", "--wait"]);
-        own_session
-            .arg(command.get_program())
-            .args(command.get_args());
+        let mut setsid = Command::new("setsid");
+        setsid.args(["--ctty", "--wait"]);
+        setsid.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => own_session.env(name, value),
-                None => own_session.env_remove(name),
+                Some(value) => setsid.env(name, value),
+                None => setsid.env_remove(name),
             };
         }
-        own_session.env("TERM", "xterm");
-        let process = own_session
-            .stdin(stream())
-            .stdout(stream())
-            .stderr(stream());
-        let process = process.spawn().expect("there is a setsid");
-        drop(ends.slave);
-        let keys = File::from(ends.master);
-        let mut shown = keys.try_clone().expect("a file descriptor");
+        setsid.env("TERM", "xterm");
+        let child = setsid.stdin(stream()).stdout(stream()).stderr(stream());
+        let child = child.spawn().expect("there is a setsid");
+        drop(pty.slave);
+        let master = File::from(pty.master);
+        let mut reader = master.try_clone().expect("a file descriptor");
         let screen = Arc::new((Mutex::new(Parser::new(ROWS, COLUMNS, 0)), Condvar::new()));
-        let drawn = Arc::clone(&screen);
+        let shared_screen = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             // The end is an error: the last process has closed the terminal.
-            while let Ok(count @ 1..) = shown.read(&mut bytes) {
-                drawn.0.lock().expect("no panic").process(&bytes[..count]);
-                drawn.1.notify_all();
+            while let Ok(count @ 1..) = reader.read(&mut bytes) {
+                shared_screen
+                    .0
+                    .lock()
+                    .expect("no panic")
+                    .process(&bytes[..count]);
+                shared_screen.1.notify_all();
             }
         });
         Self {
-            process,
-            keys,
+            child,
+            master,
             screen,
         }
     }
 
     /// Presses these keys: `\r` is Enter, `\t` Tab, `\x03` Ctrl-C, `\x04` Ctrl-D, `\x1b[A` the arrow up.
-    pub(crate) fn press(&mut self, keys: &str) {
-        self.keys.write_all(keys.as_bytes()).expect("the terminal");
+    pub(crate) fn send_keys(&mut self, keys: &str) {
+        self.master
+            .write_all(keys.as_bytes())
+            .expect("the terminal");
     }
 
     /// Waits until all of this text can be seen.
     #[track_caller]
-    pub(crate) fn shows(&self, text: &str) {
-        self.becomes(&format!("the screen shows {text:?}"), |screen| {
+    pub(crate) fn wait_for_text(&self, text: &str) {
+        self.wait_for_screen(&format!("the screen shows {text:?}"), |screen| {
             screen.contains(text)
         });
     }
 
     /// Waits until the screen is as it should be.
     #[track_caller]
-    pub(crate) fn becomes(&self, what: &str, is_so: impl Fn(&str) -> bool) {
-        let (screen, drawn) = &*self.screen;
-        let shown = screen.lock().expect("no panic");
-        let differs = |screen: &mut Parser| !is_so(&screen.screen().contents());
-        let (shown, waited) = drawn
-            .wait_timeout_while(shown, WAIT_TIMEOUT, differs)
+    pub(crate) fn wait_for_screen(&self, description: &str, condition: impl Fn(&str) -> bool) {
+        let (screen, redrawn) = &*self.screen;
+        let parser = screen.lock().expect("no panic");
+        let is_pending = |screen: &mut Parser| !condition(&screen.screen().contents());
+        let (parser, result) = redrawn
+            .wait_timeout_while(parser, WAIT_TIMEOUT, is_pending)
             .expect("no panic");
-        let seen = shown.screen().contents();
-        drop(shown);
+        let contents = parser.screen().contents();
+        drop(parser);
         assert!(
-            !waited.timed_out(),
-            "not within {WAIT_TIMEOUT:?}: {what}:\n{seen}"
+            !result.timed_out(),
+            "not within {WAIT_TIMEOUT:?}: {description}:\n{contents}"
         );
     }
 
     /// Whether something on the screen has a colour.
-    pub(crate) fn has_colours(&self) -> bool {
+    pub(crate) fn has_colors(&self) -> bool {
         let screen = self.screen.0.lock().expect("no panic");
         let screen = screen.screen();
         let cells =
@@ -112,10 +113,10 @@ impl Terminal {
 
     /// Waits for the end, and returns the exit status: after a signal 128 and its number, as shells do.
     #[track_caller]
-    pub(crate) fn ended(mut self) -> i32 {
+    pub(crate) fn wait(mut self) -> i32 {
         let mut status = None;
         wait_until("the process has ended", || {
-            status = self.process.try_wait().expect("it can be waited for");
+            status = self.child.try_wait().expect("it can be waited for");
             status.is_some()
         });
         let status = status.expect("it has ended");
@@ -127,7 +128,7 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         // It may have ended.
-        drop(self.process.kill());
-        drop(self.process.wait());
+        drop(self.child.kill());
+        drop(self.child.wait());
     }
 }

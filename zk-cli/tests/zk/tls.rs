@@ -10,10 +10,10 @@ use testkit::ports::reserve_loopback_port;
 use testkit::process::Server;
 use testkit::tls::{Certificates, TlsProxy};
 
-use crate::support::{Fixture, Ran, Running, zk};
+use crate::support::{Fixture, Process, ProcessOutput, zk};
 
 /// The usual lines, and more of them.
-fn configuration(certificates: &Certificates, more: &str) -> (TempDir, PathBuf) {
+fn write_config(certificates: &Certificates, extra: &str) -> (TempDir, PathBuf) {
     let directory = TempDir::new().expect("a directory");
     let file = directory.path().join("client.properties");
     let (key, trust) = (certificates.client(), certificates.ca());
@@ -21,7 +21,7 @@ fn configuration(certificates: &Certificates, more: &str) -> (TempDir, PathBuf) 
         "zookeeper.client.secure=true\n\
          zookeeper.clientCnxnSocket=org.apache.zookeeper.ClientCnxnSocketNetty\n\
          zookeeper.ssl.keyStore.location={}\n\
-         zookeeper.ssl.trustStore.location={}\n{more}",
+         zookeeper.ssl.trustStore.location={}\n{extra}",
         key.display(),
         trust.display()
     );
@@ -29,34 +29,36 @@ fn configuration(certificates: &Certificates, more: &str) -> (TempDir, PathBuf) 
     (directory, file)
 }
 
-fn start(server: SocketAddr, file: &Path, words: &[&str]) -> Running {
-    let mut command = zk(server, words);
+fn spawn(server: SocketAddr, file: &Path, args: &[&str]) -> Process {
+    let mut command = zk(server, args);
     command.env("ZK_CLIENT_CONFIGURATION", file);
-    Running::start(command)
+    Process::spawn(command)
 }
 
-fn run(server: SocketAddr, file: &Path, words: &[&str]) -> Ran {
-    start(server, file, words).ended()
+fn run(server: SocketAddr, file: &Path, args: &[&str]) -> ProcessOutput {
+    spawn(server, file, args).finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_and_words_go_through_tls() {
+async fn sessions_and_four_letter_words_work_over_tls() {
     let certificates = Certificates::generate();
-    let world = Fixture::start();
-    let front = TlsProxy::start(&certificates, &certificates.server(), world.addr).await;
-    let (_kept, file) = configuration(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
-    let said = |words: &[&str]| {
-        let ran = run(front.addr(), &file, words);
-        assert_eq!((ran.status, &*ran.err), (0, ""), "{words:?}");
-        ran.out()
+    let fixture = Fixture::start();
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
+    let run_ok = |args: &[&str]| {
+        let output = run(proxy.addr(), &file, args);
+        assert_eq!((output.status, &*output.stderr), (0, ""), "{args:?}");
+        output.stdout_text()
     };
-    said(&["create", "/a", "one"]);
-    assert_eq!(said(&["get", "/a"]), "one");
-    assert!(said(&["word", "srvr"]).contains("Mode: "));
-    assert!(said(&["top", "--every", "10ms", "--count", "1"]).contains(&front.addr().to_string()));
+    run_ok(&["create", "/a", "one"]);
+    assert_eq!(run_ok(&["get", "/a"]), "one");
+    assert!(run_ok(&["word", "srvr"]).contains("Mode: "));
+    assert!(
+        run_ok(&["top", "--every", "10ms", "--count", "1"]).contains(&proxy.addr().to_string())
+    );
     // As zkCli.sh is called.
-    let (file, server) = (file.to_str().unwrap(), front.addr().to_string());
-    let theirs = [
+    let (file, server) = (file.to_str().unwrap(), proxy.addr().to_string());
+    let zkcli_args = [
         "-client-configuration",
         file,
         "-server",
@@ -64,37 +66,37 @@ async fn sessions_and_words_go_through_tls() {
         "get",
         "/a",
     ];
-    assert_eq!(world.zk_alone(&theirs).out(), "one");
+    assert_eq!(fixture.zk_without_env(&zkcli_args).stdout_text(), "one");
 }
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn tls_to_a_plaintext_port_fails_with_a_hint() {
-    let (certificates, world) = (Certificates::generate(), Fixture::start());
-    let (_kept, file) = configuration(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
+fn tls_to_plaintext_port_fails_with_hint() {
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
     let file = file.to_str().unwrap();
-    let ran = world.zk(&["--client-configuration", file, "get", "/a"]);
-    assert_eq!(ran.status, 69, "{}", ran.err);
+    let output = fixture.zk(&["--client-configuration", file, "get", "/a"]);
+    assert_eq!(output.status, 69, "{}", output.stderr);
     assert!(
-        ran.err.contains("does not take TLS on this port"),
+        output.stderr.contains("does not take TLS on this port"),
         "{}",
-        ran.err
+        output.stderr
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for real timeouts"]
-async fn who_proves_nothing_is_not_trusted() {
-    let (certificates, strangers) = (Certificates::generate(), Certificates::generate());
-    let world = Fixture::start();
-    world.text(&["create", "/a", "one"]);
-    let elsewhere = certificates.server_wrong_host();
-    let front = TlsProxy::start(&certificates, &elsewhere, world.addr).await;
-    let any = "zookeeper.ssl.hostnameVerification=false\n";
-    let anonymous = format!("{any}zookeeper.ssl.keyStore.location=\n");
-    let unwanted = "the server refuses the certificate of this client, or wants one";
-    let mut refused = Vec::new();
-    for (whose, more, words, wanted) in [
+async fn handshake_fails_without_valid_certificates() {
+    let (certificates, untrusted) = (Certificates::generate(), Certificates::generate());
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "one"]);
+    let wrong_host = certificates.server_wrong_host();
+    let proxy = TlsProxy::start(&certificates, &wrong_host, fixture.addr).await;
+    let no_host_check = "zookeeper.ssl.hostnameVerification=false\n";
+    let anonymous = format!("{no_host_check}zookeeper.ssl.keyStore.location=\n");
+    let cert_rejected = "the server refuses the certificate of this client, or wants one";
+    let mut attempts = Vec::new();
+    for (client_certificates, extra, args, expected) in [
         (
             &certificates,
             "",
@@ -102,83 +104,105 @@ async fn who_proves_nothing_is_not_trusted() {
             "has to be in its subjectAltName",
         ),
         // Whatever its name is, it has to be certified.
-        (&strangers, any, ["get", "/a"], "invalid peer certificate"),
+        (
+            &untrusted,
+            no_host_check,
+            ["get", "/a"],
+            "invalid peer certificate",
+        ),
         // The server wants a certificate, too.
-        (&certificates, &anonymous, ["get", "/a"], unwanted),
-        (&certificates, &anonymous, ["word", "srvr"], unwanted),
+        (&certificates, &anonymous, ["get", "/a"], cert_rejected),
+        (&certificates, &anonymous, ["word", "srvr"], cert_rejected),
     ] {
-        let (kept, file) = configuration(whose, more);
+        let (dir, file) = write_config(client_certificates, extra);
         // They go on trying for a while: all at the same time.
-        refused.push((kept, start(front.addr(), &file, &words), wanted));
+        attempts.push((dir, spawn(proxy.addr(), &file, &args), expected));
     }
-    for (_kept, ran, wanted) in refused {
-        let ran = ran.ended();
-        assert_ne!(ran.status, 0, "{wanted}");
-        assert!(ran.err.contains(wanted), "{}", ran.err);
+    for (_dir, process, expected) in attempts {
+        let output = process.finish();
+        assert_ne!(output.status, 0, "{expected}");
+        assert!(output.stderr.contains(expected), "{}", output.stderr);
     }
-    let (_kept, file) = configuration(&certificates, any);
-    assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
+    let (_dir, file) = write_config(&certificates, no_host_check);
+    assert_eq!(
+        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
+        "one"
+    );
     // One that is trusted itself needs no authority, though it is that of one.
-    let authority = certificates.ca_as_server();
-    let front = TlsProxy::start(&certificates, &authority, world.addr).await;
-    let (_kept, file) = configuration(&certificates, any);
-    assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
+    let ca_certificate = certificates.ca_as_server();
+    let proxy = TlsProxy::start(&certificates, &ca_certificate, fixture.addr).await;
+    let (_dir, file) = write_config(&certificates, no_host_check);
+    assert_eq!(
+        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
+        "one"
+    );
 }
 
 /// A trust store can have the certificates of servers. Whoever has the key of one cannot certify others with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_trusted_server_is_no_authority() {
+async fn trusted_server_certificate_cannot_act_as_ca() {
     let certificates = Certificates::generate();
-    let world = Fixture::start();
-    world.text(&["create", "/a", "one"]);
-    let elsewhere = certificates.server_wrong_host();
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "one"]);
+    let wrong_host = certificates.server_wrong_host();
     let trust = format!(
         "zookeeper.ssl.trustStore.location={}\nzookeeper.ssl.hostnameVerification=false\n",
-        elsewhere.display()
+        wrong_host.display()
     );
-    let (_kept, file) = configuration(&certificates, &trust);
-    let front = TlsProxy::start(&certificates, &elsewhere, world.addr).await;
-    assert_eq!(run(front.addr(), &file, &["get", "/a"]).out(), "one");
+    let (_dir, file) = write_config(&certificates, &trust);
+    let proxy = TlsProxy::start(&certificates, &wrong_host, fixture.addr).await;
+    assert_eq!(
+        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
+        "one"
+    );
     let forged = certificates.server_forged();
-    let front = TlsProxy::start(&certificates, &forged, world.addr).await;
-    let ran = run(front.addr(), &file, &["word", "srvr"]);
-    assert_eq!(ran.status, 1);
-    assert!(ran.err.contains("UnknownIssuer"), "{}", ran.err);
+    let proxy = TlsProxy::start(&certificates, &forged, fixture.addr).await;
+    let output = run(proxy.addr(), &file, &["word", "srvr"]);
+    assert_eq!(output.status, 1);
+    assert!(output.stderr.contains("UnknownIssuer"), "{}", output.stderr);
 }
 
 /// `127.0.0.1` resolves back to `localhost`, which is the only name in the certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
-    let (certificates, world) = (Certificates::generate(), Fixture::start());
-    let own = certificates.server_without_ip();
-    let front = TlsProxy::start(&certificates, &own, world.addr).await;
-    let (_kept, file) = configuration(&certificates, "");
-    let ran = run(front.addr(), &file, &["word", "srvr"]);
-    assert_eq!(ran.status, 1);
-    assert!(ran.err.contains("subjectAltName"), "{}", ran.err);
-    let by_name = format!("localhost:{}", front.addr().port());
-    let ran = run(front.addr(), &file, &["-s", &by_name, "word", "srvr"]);
-    assert_eq!(ran.status, 0, "{}", ran.err);
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let server_certificate = certificates.server_without_ip();
+    let proxy = TlsProxy::start(&certificates, &server_certificate, fixture.addr).await;
+    let (_dir, file) = write_config(&certificates, "");
+    let output = run(proxy.addr(), &file, &["word", "srvr"]);
+    assert_eq!(output.status, 1);
+    assert!(
+        output.stderr.contains("subjectAltName"),
+        "{}",
+        output.stderr
+    );
+    let by_name = format!("localhost:{}", proxy.addr().port());
+    let output = run(proxy.addr(), &file, &["-s", &by_name, "word", "srvr"]);
+    assert_eq!(output.status, 0, "{}", output.stderr);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
-    let (certificates, world) = (Certificates::generate(), Fixture::start());
-    let own = certificates.server_wrong_host();
-    let front = TlsProxy::start(&certificates, &own, world.addr).await;
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let server_certificate = certificates.server_wrong_host();
+    let proxy = TlsProxy::start(&certificates, &server_certificate, fixture.addr).await;
     for value in [true, false] {
         let line = format!("zookeeper.fips-mode={value}\n");
-        let (_kept, file) = configuration(&certificates, &line);
-        let ran = run(front.addr(), &file, &["word", "srvr"]);
-        assert_eq!(ran.status, 2, "{}", ran.err);
-        assert!(ran.err.contains("zookeeper.fips-mode"), "{}", ran.err);
+        let (_dir, file) = write_config(&certificates, &line);
+        let output = run(proxy.addr(), &file, &["word", "srvr"]);
+        assert_eq!(output.status, 2, "{}", output.stderr);
+        assert!(
+            output.stderr.contains("zookeeper.fips-mode"),
+            "{}",
+            output.stderr
+        );
     }
 }
 
 #[test]
-fn lines_without_an_effect_are_refused() {
+fn invalid_or_ineffective_properties_are_rejected() {
     let certificates = Certificates::generate();
-    let nobody = reserve_loopback_port().unwrap();
+    let unreachable_addr = reserve_loopback_port().unwrap();
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("client.properties");
     let trust = certificates.ca();
@@ -188,7 +212,7 @@ fn lines_without_an_effect_are_refused() {
     let encrypted = format!(
         "zookeeper.client.secure=true\n{trust}\n{encrypted}\nzookeeper.ssl.keyStore.password=secret"
     );
-    for (lines, wanted) in [
+    for (lines, expected) in [
         (
             "zookeeper.client.secure=yes",
             "line 1: zookeeper.client.secure: expected true or false",
@@ -228,19 +252,27 @@ fn lines_without_an_effect_are_refused() {
         ),
     ] {
         std::fs::write(&file, lines).unwrap();
-        let ran = run(nobody, &file, &["get", "/a"]);
-        assert_eq!(ran.status, 2, "{lines}: {}", ran.err);
-        assert!(ran.err.contains(wanted), "{lines}: {}", ran.err);
-        assert!(!ran.err.contains("secret"), "{}", ran.err);
+        let output = run(unreachable_addr, &file, &["get", "/a"]);
+        assert_eq!(output.status, 2, "{lines}: {}", output.stderr);
+        assert!(
+            output.stderr.contains(expected),
+            "{lines}: {}",
+            output.stderr
+        );
+        assert!(!output.stderr.contains("secret"), "{}", output.stderr);
     }
-    let ran = run(nobody, Path::new("/missing"), &["get", "/a"]);
-    assert_eq!(ran.status, 2);
-    assert!(ran.err.starts_with("zk: /missing: "), "{}", ran.err);
+    let output = run(unreachable_addr, Path::new("/missing"), &["get", "/a"]);
+    assert_eq!(output.status, 2);
+    assert!(
+        output.stderr.starts_with("zk: /missing: "),
+        "{}",
+        output.stderr
+    );
 }
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
+fn connects_to_apache_secure_client_port() {
     let apache = Distribution::from_env().unwrap().program();
     let certificates = Certificates::generate();
     let directory = TempDir::new().unwrap();
@@ -256,26 +288,30 @@ fn apache_zookeeper_takes_sessions_at_its_port_for_tls() {
         .set("ssl.trustStore.location", trust.display())
         .set("ssl.clientHostnameVerification", false);
     let _server = Server::start(&apache, &options, directory.path()).unwrap();
-    let (_kept, file) = configuration(&certificates, "");
-    let said = |words: &[&str]| {
-        let ran = run(secure, &file, words);
-        assert_eq!((ran.status, &*ran.err), (0, ""), "{words:?}");
-        ran.out()
+    let (_dir, file) = write_config(&certificates, "");
+    let run_ok = |args: &[&str]| {
+        let output = run(secure, &file, args);
+        assert_eq!((output.status, &*output.stderr), (0, ""), "{args:?}");
+        output.stdout_text()
     };
     // By its certificate the server knows who this is.
-    assert!(said(&["whoami"]).contains("x509"), "{}", said(&["whoami"]));
-    said(&["create", "/a", "one"]);
-    assert_eq!(said(&["get", "/a"]), "one");
-    assert!(said(&["word", "srvr"]).contains("Mode: "));
+    assert!(
+        run_ok(&["whoami"]).contains("x509"),
+        "{}",
+        run_ok(&["whoami"])
+    );
+    run_ok(&["create", "/a", "one"]);
+    assert_eq!(run_ok(&["get", "/a"]), "one");
+    assert!(run_ok(&["word", "srvr"]).contains("Mode: "));
 }
 
 /// Java omits the public point from EC private keys, and `ring` requires it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs keytool and openssl"]
-async fn keys_from_keytool_authenticate_the_client() {
+async fn keytool_generated_keys_authenticate_client() {
     let certificates = Certificates::generate();
-    let world = Fixture::start();
-    world.text(&["create", "/a", "one"]);
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "one"]);
     for algorithm in [
         "EC -groupname secp256r1",
         "EC -groupname secp384r1",
@@ -298,16 +334,21 @@ async fn keys_from_keytool_authenticate_the_client() {
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
 
-        let front = TlsProxy::start(&certificates, &certificates.server(), world.addr).await;
+        let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
         let get = |key_store: &str| {
             let key_store = directory.path().join(key_store);
             let line = format!("zookeeper.ssl.keyStore.location={}", key_store.display());
-            let (_kept, file) = configuration(&certificates, &line);
-            run(front.addr(), &file, &["get", "/a"])
+            let (_dir, file) = write_config(&certificates, &line);
+            run(proxy.addr(), &file, &["get", "/a"])
         };
-        let ran = get("client.pem");
-        assert_eq!(ran.out(), "one", "{algorithm}: {}", ran.err);
-        let ran = get("mismatched.pem");
-        assert_eq!(ran.status, 2, "{algorithm}: {}", ran.err);
+        let output = get("client.pem");
+        assert_eq!(
+            output.stdout_text(),
+            "one",
+            "{algorithm}: {}",
+            output.stderr
+        );
+        let output = get("mismatched.pem");
+        assert_eq!(output.status, 2, "{algorithm}: {}", output.stderr);
     }
 }

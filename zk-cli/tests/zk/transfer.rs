@@ -7,23 +7,23 @@ use std::process::{Command, Stdio};
 
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
-use crate::support::{Fixture, Running, zk};
+use crate::support::{Fixture, Process, zk};
 
 /// Whoever may read `/app/secret`.
-fn secret() -> Vec<Acl> {
+fn secret_acl() -> Vec<Acl> {
     let bob = Id::new("digest", "bob:vrzr2hBrh2vvUHVRhzYSOmyo6sI=");
     let (perms, id) = (Perms::READ | Perms::WRITE, bob);
     vec![Acl { perms, id }, Acl::open_unsafe()]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_exported_can_be_imported_elsewhere_and_again() {
-    let world = Fixture::start();
-    let client = Client::connect(world.addr.to_string()).await.unwrap();
+async fn export_round_trips_and_import_is_idempotent() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     client.create("/app", "top").await.unwrap();
     let binary = vec![0xff, 0, b'\n'];
     client.create("/app/binary", binary.clone()).await.unwrap();
-    let create = client.create("/app/secret", "s").acl(secret());
+    let create = client.create("/app/secret", "s").acl(secret_acl());
     create.await.unwrap();
     let create = client.create("/app/here", "").mode(CreateMode::Ephemeral);
     create.await.unwrap();
@@ -34,43 +34,46 @@ async fn what_is_exported_can_be_imported_elsewhere_and_again() {
             .await
             .unwrap();
     }
-    let exported = world.text(&["export", "/app"]);
+    let exported = fixture.zk_ok(&["export", "/app"]);
     assert_eq!(exported.lines().count(), 304);
     assert!(exported.starts_with("{\"acl\":[{\"id\":\"anyone\""));
 
-    let import = |more: &[&str]| {
-        let words = [&["import", "/x/copy"], more].concat();
-        world.zk_with(exported.as_bytes(), &words)
+    let import = |extra_args: &[&str]| {
+        let args = [&["import", "/x/copy"], extra_args].concat();
+        fixture.zk_with_input(exported.as_bytes(), &args)
     };
     let first = import(&[]);
-    assert_eq!((first.status, &*first.err), (0, ""));
-    assert_eq!(first.out(), "303 created, 1 ephemeral and left out\n");
+    assert_eq!((first.status, &*first.stderr), (0, ""));
+    assert_eq!(
+        first.stdout_text(),
+        "303 created, 1 ephemeral and left out\n"
+    );
     client.sync("/").await.unwrap();
     assert_eq!(client.get_data("/x/copy").await.unwrap().data, "top");
     let node = client.get_data("/x/copy/binary").await.unwrap();
     assert_eq!((&node.data[..], node.stat.num_children), (&binary[..], 300));
     assert_eq!(
         client.get_acl("/x/copy/secret").await.unwrap().acl,
-        secret()
+        secret_acl()
     );
     assert_eq!(client.exists("/x/copy/here").await.unwrap(), None);
     let again = import(&["-o", "json"]);
     assert_eq!(
-        again.out(),
+        again.stdout_text(),
         "{\"created\":0,\"ephemeral\":1,\"overwritten\":0,\"path\":\"/x/copy\",\"unchanged\":303}\n"
     );
 
     client.set_data("/x/copy", "other").await.unwrap();
-    let refused = import(&[]);
-    assert_eq!(refused.status, 1);
+    let rejected = import(&[]);
+    assert_eq!(rejected.status, 1);
     assert_eq!(
-        refused.err,
+        rejected.stderr,
         "zk: /x/copy: the node exists with other data or another access list; --overwrite replaces them; \
          nothing was written\n"
     );
     let replaced = import(&["--overwrite"]);
     assert_eq!(
-        replaced.out(),
+        replaced.stdout_text(),
         "302 unchanged, 1 overwritten, 1 ephemeral and left out\n"
     );
     client.sync("/").await.unwrap();
@@ -78,87 +81,100 @@ async fn what_is_exported_can_be_imported_elsewhere_and_again() {
 }
 
 #[test]
-fn an_export_replaces_a_file_when_it_is_whole() {
-    let world = Fixture::start();
-    world.text(&["create", "/app", "on"]);
+fn export_replaces_file_only_on_success() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/app", "on"]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("app.jsonl");
     let name = file.to_str().unwrap();
-    assert_eq!(world.text(&["export", "/", name]), "");
+    assert_eq!(fixture.zk_ok(&["export", "/", name]), "");
     let written = std::fs::read_to_string(&file).unwrap();
     // Not /zookeeper, which every server has.
     assert_eq!(written.lines().count(), 2, "{written}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-    let missing = world.zk(&["export", "/missing", name]);
+    let missing = fixture.zk(&["export", "/missing", name]);
     assert_eq!(missing.status, 1);
-    assert!(missing.err.contains("/missing: the node does not exist"));
+    assert!(missing.stderr.contains("/missing: the node does not exist"));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), written);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 
-    world.text(&["delete", "/app"]);
-    let imported = world.text(&["import", "/", name]);
+    fixture.zk_ok(&["delete", "/app"]);
+    let imported = fixture.zk_ok(&["import", "/", name]);
     assert_eq!(imported, "1 created, 1 unchanged\n");
-    assert_eq!(world.text(&["get", "/app"]), "on");
+    assert_eq!(fixture.zk_ok(&["get", "/app"]), "on");
 }
 
 #[test]
-fn what_is_no_export_is_refused_by_its_line() {
-    let world = Fixture::start();
+fn import_reports_line_number_of_invalid_record() {
+    let fixture = Fixture::start();
     let node = r#"{"path":"","data":"x","acl":[{"scheme":"world","id":"anyone","perms":"cdrwa"}]}"#;
-    let refused = world.zk_with(format!("{node}\n\n{{\n").as_bytes(), &["import", "/a"]);
-    assert_eq!(refused.status, 1);
+    let rejected = fixture.zk_with_input(format!("{node}\n\n{{\n").as_bytes(), &["import", "/a"]);
+    assert_eq!(rejected.status, 1);
     assert!(
-        refused
-            .err
+        rejected
+            .stderr
             .starts_with("zk: line 3 is no node of an export: "),
         "{}",
-        refused.err
+        rejected.stderr
     );
-    let missing = world.zk(&["import", "/a", "/no/such/file"]);
+    let missing = fixture.zk(&["import", "/a", "/no/such/file"]);
     assert_eq!(missing.status, 1);
-    assert!(missing.err.contains("/no/such/file cannot be read"));
+    assert!(missing.stderr.contains("/no/such/file cannot be read"));
 }
 
 /// With what the server shows instead of the hash, nobody could use the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_that_the_server_hides_is_not_exported() {
-    let world = Fixture::start();
-    let client = Client::connect(world.addr.to_string()).await.unwrap();
+async fn export_fails_on_masked_acl() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     let perms = Perms::ALL;
     let id = Id::new("digest", "bob:vrzr2hBrh2vvUHVRhzYSOmyo6sI=");
-    let list = vec![Acl { perms, id }, Acl::read_unsafe()];
-    client.create("/a", "").acl(list).await.unwrap();
-    let refused = world.zk(&["export", "/a"]);
-    assert_eq!(refused.status, 1);
-    assert!(refused.err.contains("hides who may use"), "{}", refused.err);
-    assert_eq!(refused.out(), "");
+    let acl = vec![Acl { perms, id }, Acl::read_unsafe()];
+    client.create("/a", "").acl(acl).await.unwrap();
+    let rejected = fixture.zk(&["export", "/a"]);
+    assert_eq!(rejected.status, 1);
+    assert!(
+        rejected.stderr.contains("hides who may use"),
+        "{}",
+        rejected.stderr
+    );
+    assert_eq!(rejected.stdout_text(), "");
 }
 
 /// Another file cannot take the place of a device or a pipe, and a link or the rights of a file are not the export's to change.
 #[test]
-fn an_export_leaves_what_it_is_written_to_as_it_is() {
-    let world = Fixture::start();
-    world.text(&["create", "/app", "on"]);
-    let exported = world.text(&["export", "/app"]);
+fn export_writes_through_devices_fifos_and_symlinks() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/app", "on"]);
+    let exported = fixture.zk_ok(&["export", "/app"]);
     // As /dev/stdout leads to.
-    assert_eq!(world.text(&["export", "/app", "/proc/self/fd/1"]), exported);
+    assert_eq!(
+        fixture.zk_ok(&["export", "/app", "/proc/self/fd/1"]),
+        exported
+    );
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
-    let made = Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.unwrap().success());
-    let reads = Command::new("cat")
+    let mkfifo_status = Command::new("mkfifo").arg(&pipe).status();
+    assert!(mkfifo_status.unwrap().success());
+    let reader = Command::new("cat")
         .arg(&pipe)
         .stdout(Stdio::piped())
         .spawn();
-    assert_eq!(world.text(&["export", "/app", pipe.to_str().unwrap()]), "");
-    let read = reads.unwrap().wait_with_output().unwrap().stdout;
-    assert_eq!(String::from_utf8(read).unwrap(), exported);
+    assert_eq!(
+        fixture.zk_ok(&["export", "/app", pipe.to_str().unwrap()]),
+        ""
+    );
+    let received = reader.unwrap().wait_with_output().unwrap().stdout;
+    assert_eq!(String::from_utf8(received).unwrap(), exported);
 
     let (file, link) = (dir.path().join("file"), dir.path().join("link"));
     std::fs::write(&file, "before").unwrap();
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
     symlink(&file, &link).unwrap();
-    assert_eq!(world.text(&["export", "/app", link.to_str().unwrap()]), "");
+    assert_eq!(
+        fixture.zk_ok(&["export", "/app", link.to_str().unwrap()]),
+        ""
+    );
     assert!(link.is_symlink());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), exported);
     let mode = std::fs::metadata(&file).unwrap().permissions().mode();
@@ -166,11 +182,11 @@ fn an_export_leaves_what_it_is_written_to_as_it_is() {
 }
 
 #[test]
-fn export_file_is_private_even_if_it_replaces_a_public_one() {
-    let (world, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+fn export_file_is_private_even_when_replacing_public_file() {
+    let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
     let file = dir.path().join("export");
     for _ in 0..2 {
-        world.text(&["export", "/", file.to_str().unwrap()]);
+        fixture.zk_ok(&["export", "/", file.to_str().unwrap()]);
         let mode = std::fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
@@ -178,85 +194,89 @@ fn export_file_is_private_even_if_it_replaces_a_public_one() {
 }
 
 #[test]
-fn behind_a_chroot_no_node_is_the_servers_own() {
-    let world = Fixture::start();
-    world.text(&["create", "-p", "/app/zookeeper/hosts", "a,b"]);
-    let servers = format!("{}/app", world.addr);
-    let exported = world.text(&["-s", &servers, "export", "/"]);
+fn export_under_chroot_includes_node_named_zookeeper() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "-p", "/app/zookeeper/hosts", "a,b"]);
+    let servers = format!("{}/app", fixture.addr);
+    let exported = fixture.zk_ok(&["-s", &servers, "export", "/"]);
     assert_eq!(exported.lines().count(), 3, "{exported}");
 }
 
 /// Servers show the hash of a password only to those who may change the list.
 #[test]
-fn an_import_again_says_if_it_cannot_see_whether_the_access_list_is_the_same() {
-    let world = Fixture::start();
+fn reimport_fails_when_existing_acl_is_masked() {
+    let fixture = Fixture::start();
     let node = r#"{"path":"","data":"x","acl":[{"scheme":"digest","id":"bob:fyVmFCwVbTJYrznoSu1koqYEYF0=","perms":"cdrwa"},{"scheme":"world","id":"anyone","perms":"rw"}]}"#;
-    let import =
-        |more: &[&str]| world.zk_with(node.as_bytes(), &[&["import", "/a"], more].concat());
-    assert_eq!(import(&[]).out(), "1 created\n");
-    for more in [&[][..], &["--overwrite"]] {
-        let refused = import(more);
-        let text = "zk: /a: the node exists, and the server hides whether its access list is the same; \
+    let import = |extra_args: &[&str]| {
+        fixture.zk_with_input(node.as_bytes(), &[&["import", "/a"], extra_args].concat())
+    };
+    assert_eq!(import(&[]).stdout_text(), "1 created\n");
+    for extra_args in [&[][..], &["--overwrite"]] {
+        let rejected = import(extra_args);
+        let expected = "zk: /a: the node exists, and the server hides whether its access list is the same; \
              name a user with --auth who may change that list; nothing was written\n";
-        assert_eq!((refused.status, &*refused.err), (1, text));
+        assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
     }
-    let seen = import(&["--auth", "digest:bob:secret"]);
-    assert_eq!((&*seen.err, &*seen.out()), ("", "1 unchanged\n"));
+    let as_admin = import(&["--auth", "digest:bob:secret"]);
+    assert_eq!(
+        (&*as_admin.stderr, &*as_admin.stdout_text()),
+        ("", "1 unchanged\n")
+    );
 }
 
 #[test]
-fn an_import_of_nothing_says_so() {
-    assert_eq!(Fixture::start().text(&["import", "/a"]), "0 created\n");
+fn empty_import_reports_zero_created() {
+    assert_eq!(Fixture::start().zk_ok(&["import", "/a"]), "0 created\n");
 }
 
 /// Neither a file of the user nor one that another export writes at the same time.
 #[test]
-fn an_export_touches_no_other_file_and_leaves_none() {
-    let world = Fixture::start();
+fn export_uses_unique_temp_file_and_removes_it() {
+    let fixture = Fixture::start();
     let dir = tempfile::tempdir().unwrap();
     let (file, part) = (dir.path().join("app"), dir.path().join("app.part"));
     std::fs::write(&part, "mine").unwrap();
-    world.text(&["export", "/", file.to_str().unwrap()]);
+    fixture.zk_ok(&["export", "/", file.to_str().unwrap()]);
     assert_eq!(std::fs::read_to_string(&part).unwrap(), "mine");
-    let files = || std::fs::read_dir(dir.path()).unwrap().count();
-    assert_eq!(files(), 2);
+    let file_count = || std::fs::read_dir(dir.path()).unwrap().count();
+    assert_eq!(file_count(), 2);
 
     // One that waits for its server, and is ended.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let words = ["export", "/", file.to_str().unwrap()];
-    let export = Running::start(zk(silent.local_addr().unwrap(), &words));
+    let args = ["export", "/", file.to_str().unwrap()];
+    let export = Process::spawn(zk(silent.local_addr().unwrap(), &args));
     let (_connection, _) = silent.accept().unwrap();
-    assert_eq!(files(), 3);
+    assert_eq!(file_count(), 3);
     export.signal("INT");
-    let ended = export.ended();
-    let text = format!(
+    let output = export.finish();
+    let expected = format!(
         "zk: SIGINT came before all was there; {} is as it was\n",
         file.display()
     );
-    assert_eq!((ended.status, ended.err), (130, text));
-    assert_eq!(files(), 2);
+    assert_eq!((output.status, output.stderr), (130, expected));
+    assert_eq!(file_count(), 2);
 }
 
 /// What is read ahead is limited by its bytes, not only by its lines.
 #[cfg(target_os = "linux")]
 #[test]
-fn an_import_of_large_nodes_takes_little_memory() {
-    let world = Fixture::start();
+fn import_of_large_nodes_uses_bounded_memory() {
+    let fixture = Fixture::start();
     let data = "x".repeat(1_000_000);
-    let list = r#"[{"scheme":"world","id":"anyone","perms":"cdrwa"}]"#;
-    let node = format!("{{\"path\":\"\",\"data\":\"{data}\",\"acl\":{list}}}\n");
+    let acl = r#"[{"scheme":"world","id":"anyone","perms":"cdrwa"}]"#;
+    let node = format!("{{\"path\":\"\",\"data\":\"{data}\",\"acl\":{acl}}}\n");
     // From a file, which is read faster than the server answers.
     let mut file = tempfile::NamedTempFile::new().unwrap();
     for _ in 0..150 {
         file.write_all(node.as_bytes()).unwrap();
     }
-    let limited = "ulimit -d 131072 && exec \"$0\" import /a \"$1\"";
+    let script = "ulimit -d 131072 && exec \"$0\" import /a \"$1\"";
     let mut import = Command::new("sh");
-    import.args(["-c", limited, env!("CARGO_BIN_EXE_zk")]);
+    import.args(["-c", script, env!("CARGO_BIN_EXE_zk")]);
     import.arg(file.path());
-    let ended = import.env("ZK_SERVERS", world.addr.to_string()).output();
-    let ended = ended.unwrap();
-    let (out, err) = (ended.stdout, String::from_utf8_lossy(&ended.stderr));
-    let out = String::from_utf8_lossy(&out);
-    assert_eq!(out, "1 created, 149 unchanged\n", "{err}");
+    let output = import.env("ZK_SERVERS", fixture.addr.to_string()).output();
+    let output = output.unwrap();
+    let (stdout, stderr) = (output.stdout, String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&stdout);
+    assert_eq!(stdout, "1 created, 149 unchanged\n", "{stderr}");
 }

@@ -7,9 +7,9 @@ use std::process::Command;
 use crate::support::Fixture;
 
 #[test]
-fn a_wrong_command_line_is_told_the_right_one() {
-    let world = Fixture::start();
-    for (words, remedy) in [
+fn usage_errors_suggest_correct_command() {
+    let fixture = Fixture::start();
+    for (args, hint) in [
         (&["crate", "/a"][..], "did you mean create?"),
         (&["frobnicate"], "zk --help lists all commands"),
         (&["rmr", "/a"], "deleteall does that here"),
@@ -60,33 +60,37 @@ fn a_wrong_command_line_is_told_the_right_one() {
             "watch PATH prints the changes of a node",
         ),
     ] {
-        let ran = world.zk(words);
-        assert_eq!(ran.status, 2, "{words:?}: {}", ran.err);
-        let end = format!("{remedy}\n");
-        assert!(ran.err.ends_with(&end), "{words:?}: {}", ran.err);
-        assert_eq!(ran.err.lines().count(), 1, "{}", ran.err);
+        let output = fixture.zk(args);
+        assert_eq!(output.status, 2, "{args:?}: {}", output.stderr);
+        let suffix = format!("{hint}\n");
+        assert!(
+            output.stderr.ends_with(&suffix),
+            "{args:?}: {}",
+            output.stderr
+        );
+        assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
     }
 }
 
 #[test]
-fn options_of_all_commands_stand_before_or_behind_the_command() {
-    let world = Fixture::start();
-    let server = world.addr.to_string();
-    let run = |words: &[&str]| {
-        let ran = world.zk_alone(words);
-        assert_eq!(ran.status, 0, "{words:?}: {}", ran.err);
-        ran.out()
+fn global_options_work_before_or_after_subcommand() {
+    let fixture = Fixture::start();
+    let server = fixture.addr.to_string();
+    let run = |args: &[&str]| {
+        let output = fixture.zk_without_env(args);
+        assert_eq!(output.status, 0, "{args:?}: {}", output.stderr);
+        output.stdout_text()
     };
     assert_eq!(run(&["create", "/a", "x", "--servers", &server]), "/a\n");
     // Where -s has another meaning it keeps that.
-    let numbered = run(&["create", "-s", "/a/n-", "--servers", &server]);
-    assert_eq!(numbered, "/a/n-0000000000\n");
+    let sequential = run(&["create", "-s", "/a/n-", "--servers", &server]);
+    assert_eq!(sequential, "/a/n-0000000000\n");
     assert!(run(&["get", "-s", "/a", "--servers", &server]).starts_with("x\ncZxid = "));
     assert_eq!(
         run(&["tree", "-s", &server, "/a"]),
         "/a\n└── n-0000000000\n"
     );
-    let behind = [
+    let trailing_options = [
         "lock",
         "-s",
         &server,
@@ -96,7 +100,7 @@ fn options_of_all_commands_stand_before_or_behind_the_command() {
         "--",
         "true",
     ];
-    assert_eq!(run(&behind), "");
+    assert_eq!(run(&trailing_options), "");
     // The one behind the command is the nearer one.
     assert_eq!(
         run(&["-s", "nobody.invalid", "sync", "-s", &server, "/"]),
@@ -105,8 +109,8 @@ fn options_of_all_commands_stand_before_or_behind_the_command() {
 }
 
 #[test]
-fn the_first_lines_of_the_documentation_work_on_a_new_server() {
-    let world = Fixture::start();
+fn first_documentation_example_works_on_fresh_server() {
+    let fixture = Fixture::start();
     let page = include_str!("../../../docs/zk.md");
     let lines = page.split("```sh\n").nth(1).unwrap();
     let lines = lines.split("```").next().unwrap();
@@ -114,24 +118,24 @@ fn the_first_lines_of_the_documentation_work_on_a_new_server() {
     let (servers, commands) = lines.split_once('\n').unwrap();
     assert!(servers.starts_with("export ZK_SERVERS="), "{servers}");
 
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("first-lines");
-    fs::create_dir_all(&folder).unwrap();
-    fs::write(folder.join("config.toml"), "a = 1\n").unwrap();
-    fs::write(folder.join("report.sh"), "#!/bin/sh\necho reported\n").unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("first-lines");
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join("config.toml"), "a = 1\n").unwrap();
+    fs::write(dir.join("report.sh"), "#!/bin/sh\necho reported\n").unwrap();
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
     let script = format!(
         "set -e\nchmod +x report.sh\nPATH={}:$PATH\n{commands}",
-        programs.display()
+        bin_dir.display()
     );
-    let ran = Command::new("sh")
+    let output = Command::new("sh")
         .args(["-c", &script])
-        .env("ZK_SERVERS", world.addr.to_string())
-        .current_dir(&folder)
+        .env("ZK_SERVERS", fixture.addr.to_string())
+        .current_dir(&dir)
         .output()
         .unwrap();
-    let err = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{err}");
-    let out = String::from_utf8_lossy(&ran.stdout);
-    assert!(out.starts_with("reported\n/locks/report: "), "{out}");
-    assert_eq!(fs::read(folder.join("config.toml")).unwrap(), b"a = 1\n");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.starts_with("reported\n/locks/report: "), "{stdout}");
+    assert_eq!(fs::read(dir.join("config.toml")).unwrap(), b"a = 1\n");
 }

@@ -8,55 +8,63 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::wait_until;
 use zk_client::OpCode;
 
-use crate::support::{Fixture, Ran, Running, zk};
+use crate::support::{Fixture, Process, ProcessOutput, zk};
 
 /// More than a pipe takes: whoever prints it waits for a reader.
-const LONG: usize = 1 << 18;
+const LARGE_ITEM_BYTES: usize = 1 << 18;
 
 #[track_caller]
-fn failed(ran: &Ran, status: i32, text: &str) {
-    assert_eq!((ran.err.as_str(), ran.status), (text, status));
+fn assert_exit(output: &ProcessOutput, status: i32, stderr: &str) {
+    assert_eq!((output.stderr.as_str(), output.status), (stderr, status));
 }
 
 #[test]
-fn items_are_taken_in_the_order_in_which_they_were_put() {
-    let world = Fixture::start();
-    assert_eq!(world.text(&["queue", "/a/b", "put", "one"]), "");
+fn items_are_taken_in_fifo_order() {
+    let fixture = Fixture::start();
+    assert_eq!(fixture.zk_ok(&["queue", "/a/b", "put", "one"]), "");
     // No UTF-8. The last line needs no end, and an empty one is an item, too.
-    let ran = world.zk_with(b"two\n\xff\0\n\n\tthree", &["queue", "/a/b", "put"]);
-    failed(&ran, 0, "");
+    let output = fixture.zk_with_input(b"two\n\xff\0\n\n\tthree", &["queue", "/a/b", "put"]);
+    assert_exit(&output, 0, "");
     for _ in 0..2 {
-        assert_eq!(world.text(&["queue", "/a/b", "peek"]), "one\n");
+        assert_eq!(fixture.zk_ok(&["queue", "/a/b", "peek"]), "one\n");
     }
-    let ran = world.zk(&["queue", "/a/b", "peek", "--count", "2"]);
-    assert_eq!(ran.bytes, b"one\ntwo\n", "{}", ran.err);
-    let ran = world.zk(&["queue", "/a/b", "peek", "--count", "9"]);
-    assert_eq!(ran.bytes, b"one\ntwo\n\xff\0\n\n\tthree\n", "{}", ran.err);
-    assert_eq!(world.text(&["queue", "/a/b", "take"]), "one\n");
-    let ran = world.zk(&["queue", "/a/b", "take", "--count", "4"]);
-    assert_eq!(ran.bytes, b"two\n\xff\0\n\n\tthree\n", "{}", ran.err);
-    let text = "zk: /a/b: there is no item; take waits for one\n";
-    failed(&world.zk(&["queue", "/a/b", "peek"]), 1, text);
+    let output = fixture.zk(&["queue", "/a/b", "peek", "--count", "2"]);
+    assert_eq!(output.stdout, b"one\ntwo\n", "{}", output.stderr);
+    let output = fixture.zk(&["queue", "/a/b", "peek", "--count", "9"]);
+    assert_eq!(
+        output.stdout, b"one\ntwo\n\xff\0\n\n\tthree\n",
+        "{}",
+        output.stderr
+    );
+    assert_eq!(fixture.zk_ok(&["queue", "/a/b", "take"]), "one\n");
+    let output = fixture.zk(&["queue", "/a/b", "take", "--count", "4"]);
+    assert_eq!(
+        output.stdout, b"two\n\xff\0\n\n\tthree\n",
+        "{}",
+        output.stderr
+    );
+    let expected = "zk: /a/b: there is no item; take waits for one\n";
+    assert_exit(&fixture.zk(&["queue", "/a/b", "peek"]), 1, expected);
 
-    let words = ["queue", "/a/b", "put"].map(OsStr::new);
+    let args = ["queue", "/a/b", "put"].map(OsStr::new);
     let item = OsStr::from_bytes(b"-\xff");
-    let ran = world.zk(&[&words[..], &[OsStr::new("--"), item]].concat());
-    failed(&ran, 0, "");
-    assert_eq!(world.zk(&["queue", "/a/b", "take"]).bytes, b"-\xff\n");
+    let output = fixture.zk(&[&args[..], &[OsStr::new("--"), item]].concat());
+    assert_exit(&output, 0, "");
+    assert_eq!(fixture.zk(&["queue", "/a/b", "take"]).stdout, b"-\xff\n");
 }
 
 #[test]
-fn the_kind_of_a_queue_decides_who_comes_first() {
-    let world = Fixture::start();
+fn queue_kind_determines_item_order() {
+    let fixture = Fixture::start();
     let put = |kind: &str, option: &str, items: &[(&str, &str)]| {
         for (item, value) in items {
-            let words = ["queue", "/a", "--kind", kind, "put", item, option, value];
-            world.text(&words);
+            let args = ["queue", "/a", "--kind", kind, "put", item, option, value];
+            fixture.zk_ok(&args);
         }
     };
     let take = |kind, count| {
-        let words = ["queue", "/a", "--kind", kind, "take", "--count", count];
-        world.text(&words)
+        let args = ["queue", "/a", "--kind", kind, "take", "--count", count];
+        fixture.zk_ok(&args)
     };
     let items = [("last", "7"), ("first", "-7"), ("second", "0")];
     put("priority", "--priority", &items);
@@ -64,43 +72,47 @@ fn the_kind_of_a_queue_decides_who_comes_first() {
     let items = [("last", "1h"), ("first", "0s"), ("second", "5ms")];
     put("delay", "--delay", &items);
     assert_eq!(take("delay", "2"), "first\nsecond\n");
-    world.text(&["deleteall", "/a"]);
+    fixture.zk_ok(&["deleteall", "/a"]);
     let items = [("first", "z"), ("second", "a"), ("last", "z")];
     put("id", "--id", &items);
     assert_eq!(take("id", "3"), "first\nsecond\nlast\n");
 }
 
 #[test]
-fn a_simple_queue_has_nothing_but_the_bytes_of_its_items() {
-    let world = Fixture::start();
-    let run = |words: &[&str]| world.zk(&[&["queue", "/a", "--kind", "simple"], words].concat());
-    failed(&run(&["put", "one"]), 0, "");
-    assert_eq!(world.text(&["get", "/a/qn-0000000000"]), "one");
-    let ran = world.zk_with(b"two\nthree", &["queue", "/a", "--kind", "simple", "put"]);
-    failed(&ran, 0, "");
-    assert_eq!(run(&["peek"]).bytes, b"one\n");
-    assert_eq!(run(&["take", "--count", "3"]).bytes, b"one\ntwo\nthree\n");
-    let ran = run(&["--lock-path", "/b", "take"]);
-    failed(&ran, 2, "zk: a queue of --kind simple has no --lock-path\n");
+fn simple_queue_stores_raw_item_bytes() {
+    let fixture = Fixture::start();
+    let run = |args: &[&str]| fixture.zk(&[&["queue", "/a", "--kind", "simple"], args].concat());
+    assert_exit(&run(&["put", "one"]), 0, "");
+    assert_eq!(fixture.zk_ok(&["get", "/a/qn-0000000000"]), "one");
+    let output = fixture.zk_with_input(b"two\nthree", &["queue", "/a", "--kind", "simple", "put"]);
+    assert_exit(&output, 0, "");
+    assert_eq!(run(&["peek"]).stdout, b"one\n");
+    assert_eq!(run(&["take", "--count", "3"]).stdout, b"one\ntwo\nthree\n");
+    let output = run(&["--lock-path", "/b", "take"]);
+    assert_exit(
+        &output,
+        2,
+        "zk: a queue of --kind simple has no --lock-path\n",
+    );
 }
 
 #[test]
-fn json_says_all_that_is_known_of_an_item() {
-    let world = Fixture::start();
-    let run = |words: &[&str]| world.text(&[&["-o", "json", "queue", "/a"], words].concat());
+fn json_output_includes_item_metadata() {
+    let fixture = Fixture::start();
+    let run = |args: &[&str]| fixture.zk_ok(&[&["-o", "json", "queue", "/a"], args].concat());
     let node = r#""node":"queue-"#;
     assert_eq!(run(&["put", "one"]), "{\"items\":1,\"path\":\"/a\"}\n");
     let expected = format!("{{\"data\":\"one\",{node}0000000000\",\"path\":\"/a\"}}\n");
     assert_eq!(run(&["peek"]), expected);
     assert_eq!(run(&["take"]), expected);
-    for (kind, option, value, said) in [
+    for (kind, option, value, suffix) in [
         ("priority", "--priority", "-1", r#""priority":-1}"#),
         ("id", "--id", "x/y", r#""path":"/a"}"#),
         ("delay", "--delay", "0s", r#""path":"/a"}"#),
     ] {
         run(&["--kind", kind, "put", "x", option, value]);
         let line = run(&["--kind", kind, "take"]);
-        assert!(line.trim_end().ends_with(said), "{line}");
+        assert!(line.trim_end().ends_with(suffix), "{line}");
         let (id, due) = (
             line.contains(r#""id":"x_y""#),
             line.contains(r#""due":"20"#),
@@ -110,9 +122,9 @@ fn json_says_all_that_is_known_of_an_item() {
 }
 
 #[test]
-fn options_of_another_kind_are_refused() {
-    let world = Fixture::start();
-    for (words, text) in [
+fn options_for_other_queue_kinds_are_rejected() {
+    let fixture = Fixture::start();
+    for (args, expected) in [
         (
             &["put", "x", "--priority", "1"][..],
             "--priority is for queues of another kind; write --kind priority",
@@ -130,197 +142,233 @@ fn options_of_another_kind_are_refused() {
             "each item of such a queue needs --id; write it behind put",
         ),
     ] {
-        let ran = world.zk(&[&["queue", "/a"], words].concat());
-        failed(&ran, 2, &format!("zk: {text}\n"));
+        let output = fixture.zk(&[&["queue", "/a"], args].concat());
+        assert_exit(&output, 2, &format!("zk: {expected}\n"));
     }
-    for words in [&["take", "--count", "0"][..], &["take", "--priority", "1"]] {
-        let ran = world.zk(&[&["queue", "/a"], words].concat());
-        assert_eq!(ran.status, 2, "{}", ran.err);
+    for args in [&["take", "--count", "0"][..], &["take", "--priority", "1"]] {
+        let output = fixture.zk(&[&["queue", "/a"], args].concat());
+        assert_eq!(output.status, 2, "{}", output.stderr);
     }
-    assert_eq!(world.zk(&["stat", "/a"]).status, 1, "something was put");
+    assert_eq!(fixture.zk(&["stat", "/a"]).status, 1, "something was put");
 }
 
 #[test]
-fn lines_of_standard_input_share_transactions_and_keep_their_order() {
-    let world = Fixture::start();
+fn put_batches_stdin_lines_and_preserves_order() {
+    let fixture = Fixture::start();
     // 256 of them are too long for one transaction.
-    let long = "x".repeat(50_000);
+    let padding = "x".repeat(50_000);
     let lines = (0..1_000).map(|line| match line % 10 {
-        0 => format!("{line}{long}\n"),
+        0 => format!("{line}{padding}\n"),
         _ => format!("{line}\n"),
     });
     let lines = lines.collect::<Vec<_>>().concat();
-    let ran = world.zk_with(lines.as_bytes(), &["queue", "/a", "put"]);
-    failed(&ran, 0, "");
+    let output = fixture.zk_with_input(lines.as_bytes(), &["queue", "/a", "put"]);
+    assert_exit(&output, 0, "");
     let created = (500..520).map(|number| {
-        let stat = world.text(&["stat", &format!("/a/queue-{number:010}")]);
+        let stat = fixture.zk_ok(&["stat", &format!("/a/queue-{number:010}")]);
         stat.lines().next().unwrap().to_owned()
     });
     let transactions = created.collect::<BTreeSet<_>>().len();
     assert!(transactions < 10, "{transactions} for 20 lines");
-    let taken = world.text(&["queue", "/a", "take", "--count", "1000"]);
+    let taken = fixture.zk_ok(&["queue", "/a", "take", "--count", "1000"]);
     assert!(taken == lines, "another order, or other lines");
 }
 
 #[test]
-fn whoever_cannot_put_all_lines_says_where_to_go_on() {
-    let world = Fixture::start();
-    let long = [&b"1\n2\n3\n"[..], &vec![b'x'; 1 << 20], b"\n5\n"].concat();
-    let ran = world.zk_with(&long, &["queue", "/a", "put"]);
-    assert_eq!(ran.status, 1);
-    let end = "; the first 3 lines are in the queue; go on with line 4\n";
-    assert!(ran.err.ends_with(end), "{}", ran.err);
+fn partial_put_reports_line_to_resume_from() {
+    let fixture = Fixture::start();
+    let input = [&b"1\n2\n3\n"[..], &vec![b'x'; 1 << 20], b"\n5\n"].concat();
+    let output = fixture.zk_with_input(&input, &["queue", "/a", "put"]);
+    assert_eq!(output.status, 1);
+    let suffix = "; the first 3 lines are in the queue; go on with line 4\n";
+    assert!(output.stderr.ends_with(suffix), "{}", output.stderr);
     assert_eq!(
-        world.text(&["queue", "/a", "take", "--count", "3"]),
+        fixture.zk_ok(&["queue", "/a", "take", "--count", "3"]),
         "1\n2\n3\n"
     );
 
-    let mut put = world.running(&["queue", "/a", "put"]);
-    put.write(b"1\nhalf a li");
+    let mut producer = fixture.spawn_zk(&["queue", "/a", "put"]);
+    producer.write_stdin(b"1\nhalf a li");
     wait_until("it does not wait for more lines", || {
-        world.text(&["ls", "/a"]).lines().count() == 1
+        fixture.zk_ok(&["ls", "/a"]).lines().count() == 1
     });
-    put.signal("INT");
-    wait_until("the signal has ended it", || put.has_ended());
-    let text = "zk: /a: SIGINT came before the end of standard input; the first line is in the queue; go on with line 2\n";
-    failed(&put.ended(), 75, text);
-    assert_eq!(world.text(&["queue", "/a", "take"]), "1\n");
-    let text = "zk: /a: the time is up; 0 of 1 items were taken\n";
-    let ran = world.zk(&["queue", "/a", "take", "--timeout", "2s"]);
-    failed(&ran, 75, text);
+    producer.signal("INT");
+    wait_until("the signal has ended it", || producer.has_exited());
+    let expected = "zk: /a: SIGINT came before the end of standard input; the first line is in the queue; go on with line 2\n";
+    assert_exit(&producer.finish(), 75, expected);
+    assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "1\n");
+    let expected = "zk: /a: the time is up; 0 of 1 items were taken\n";
+    let output = fixture.zk(&["queue", "/a", "take", "--timeout", "2s"]);
+    assert_exit(&output, 75, expected);
 }
 
 #[test]
-fn whoever_takes_waits_for_items_until_a_signal_comes_or_the_time_is_up() {
-    let world = Fixture::start();
+fn take_waits_for_items_until_signal_or_timeout() {
+    let fixture = Fixture::start();
     let take = ["queue", "/a", "take", "--count", "2"];
-    let mut taker = world.running(&take);
+    let mut consumer = fixture.spawn_zk(&take);
     for item in ["1", "2"] {
-        world.text(&["queue", "/a", "put", item]);
-        assert_eq!(taker.line(), item);
+        fixture.zk_ok(&["queue", "/a", "put", item]);
+        assert_eq!(consumer.read_line(), item);
     }
-    failed(&taker.ended(), 0, "");
+    assert_exit(&consumer.finish(), 0, "");
 
-    world.text(&["queue", "/a", "put", "3"]);
-    let ran = world.zk(&[&take[..], &["--timeout", "3s"]].concat());
-    assert_eq!(ran.out(), "3\n");
-    failed(
-        &ran,
+    fixture.zk_ok(&["queue", "/a", "put", "3"]);
+    let output = fixture.zk(&[&take[..], &["--timeout", "3s"]].concat());
+    assert_eq!(output.stdout_text(), "3\n");
+    assert_exit(
+        &output,
         75,
         "zk: /a: the time is up; 1 of 2 items were taken\n",
     );
 
-    world.text(&["queue", "/a", "put", "4"]);
-    let mut taker = world.running(&take);
-    assert_eq!(taker.line(), "4");
-    taker.signal("INT");
-    failed(
-        &taker.ended(),
+    fixture.zk_ok(&["queue", "/a", "put", "4"]);
+    let mut consumer = fixture.spawn_zk(&take);
+    assert_eq!(consumer.read_line(), "4");
+    consumer.signal("INT");
+    assert_exit(
+        &consumer.finish(),
         75,
         "zk: /a: SIGINT came; 1 of 2 items were taken\n",
     );
-    assert_eq!(world.text(&["ls", "/a"]), "");
+    assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
 }
 
 #[test]
-fn an_item_that_nobody_reads_stays_in_the_queue() {
-    let world = Fixture::start();
-    let mut taker = world.running(&["queue", "/a", "take", "--count", "2"]);
-    world.text(&["queue", "/a", "put", "1"]);
-    assert_eq!(taker.line(), "1");
-    taker.close_output();
-    world.text(&["queue", "/a", "put", "2"]);
-    failed(&taker.ended(), 141, "");
-    assert_eq!(world.text(&["queue", "/a", "take"]), "2\n");
+fn item_stays_queued_when_stdout_is_closed() {
+    let fixture = Fixture::start();
+    let mut consumer = fixture.spawn_zk(&["queue", "/a", "take", "--count", "2"]);
+    fixture.zk_ok(&["queue", "/a", "put", "1"]);
+    assert_eq!(consumer.read_line(), "1");
+    consumer.close_stdout();
+    fixture.zk_ok(&["queue", "/a", "put", "2"]);
+    assert_exit(&consumer.finish(), 141, "");
+    assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "2\n");
 }
 
 /// A process that has an item, and waits for somebody to read the rest of it.
-fn printing(mut command: Running) -> Running {
-    command.until_it_prints();
-    command
+fn wait_until_printing(mut consumer: Process) -> Process {
+    consumer.wait_for_output();
+    consumer
 }
 
 #[test]
-fn a_signal_gives_back_what_was_not_printed() {
-    let world = Fixture::start();
-    let item = vec![b'x'; LONG];
-    failed(&world.zk_with(&item, &["queue", "/a", "put"]), 0, "");
+fn signal_releases_partially_printed_item() {
+    let fixture = Fixture::start();
+    let item = vec![b'x'; LARGE_ITEM_BYTES];
+    assert_exit(
+        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
+        0,
+        "",
+    );
     let take = ["queue", "/a", "take", "--lock-path", "/claims/a"];
-    let mut taker = printing(world.running(&take));
-    taker.signal("TERM");
+    let mut consumer = wait_until_printing(fixture.spawn_zk(&take));
+    consumer.signal("TERM");
     // Nobody reads what it prints.
-    wait_until("the signal has ended it", || taker.has_ended());
-    let ran = taker.ended();
-    let text = "zk: /a: a signal came before queue-0000000000 was out of the queue; it may have been printed, and others may get it, too\n";
-    failed(&ran, 76, text);
-    let ran = world.zk(&take);
-    assert_eq!((ran.status, ran.bytes.len()), (0, LONG + 1), "{}", ran.err);
+    wait_until("the signal has ended it", || consumer.has_exited());
+    let output = consumer.finish();
+    let expected = "zk: /a: a signal came before queue-0000000000 was out of the queue; it may have been printed, and others may get it, too\n";
+    assert_exit(&output, 76, expected);
+    let output = fixture.zk(&take);
+    assert_eq!(
+        (output.status, output.stdout.len()),
+        (0, LARGE_ITEM_BYTES + 1),
+        "{}",
+        output.stderr
+    );
 }
 
 #[test]
-fn a_signal_that_comes_while_an_item_is_printed_ends_the_wait_for_more() {
-    let world = Fixture::start();
-    let item = vec![b'x'; LONG];
-    failed(&world.zk_with(&item, &["queue", "/a", "put"]), 0, "");
-    let taker = printing(world.running(&["queue", "/a", "take", "--count", "2"]));
-    taker.signal("INT");
-    let ran = taker.ended();
-    assert_eq!(ran.bytes.len(), LONG + 1);
-    failed(&ran, 75, "zk: /a: SIGINT came; 1 of 2 items were taken\n");
-    assert_eq!(world.text(&["ls", "/a"]), "");
+fn signal_during_print_finishes_item_then_exits() {
+    let fixture = Fixture::start();
+    let item = vec![b'x'; LARGE_ITEM_BYTES];
+    assert_exit(
+        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
+        0,
+        "",
+    );
+    let consumer = wait_until_printing(fixture.spawn_zk(&["queue", "/a", "take", "--count", "2"]));
+    consumer.signal("INT");
+    let output = consumer.finish();
+    assert_eq!(output.stdout.len(), LARGE_ITEM_BYTES + 1);
+    assert_exit(
+        &output,
+        75,
+        "zk: /a: SIGINT came; 1 of 2 items were taken\n",
+    );
+    assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
 }
 
 #[test]
-fn an_item_that_somebody_deletes_while_it_is_printed_is_told() {
-    let world = Fixture::start();
-    let item = vec![b'x'; LONG];
-    failed(&world.zk_with(&item, &["queue", "/a", "put"]), 0, "");
-    let taker = printing(world.running(&["queue", "/a", "take"]));
-    world.text(&["delete", "/a/queue-0000000000"]);
-    let ran = taker.ended();
-    assert_eq!(ran.bytes.len(), LONG + 1);
-    let text = "zk: /a: queue-0000000000 could not be taken out of the queue, because its node was deleted; it may have been printed, and \
+fn take_reports_item_deleted_during_print() {
+    let fixture = Fixture::start();
+    let item = vec![b'x'; LARGE_ITEM_BYTES];
+    assert_exit(
+        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
+        0,
+        "",
+    );
+    let consumer = wait_until_printing(fixture.spawn_zk(&["queue", "/a", "take"]));
+    fixture.zk_ok(&["delete", "/a/queue-0000000000"]);
+    let output = consumer.finish();
+    assert_eq!(output.stdout.len(), LARGE_ITEM_BYTES + 1);
+    let expected = "zk: /a: queue-0000000000 could not be taken out of the queue, because its node was deleted; it may have been printed, and \
                 others may get it, too\n";
-    failed(&ran, 76, text);
+    assert_exit(&output, 76, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_item_goes_to_others_when_no_server_answers_its_taker() {
-    let world = Fixture::start();
-    let proxy = Proxy::start(world.addr).await.unwrap();
-    let item = vec![b'x'; LONG];
-    failed(&world.zk_with(&item, &["queue", "/a", "put"]), 0, "");
-    let words = ["queue", "/a", "take", "--session-timeout", "3s"];
-    let mut taker = printing(Running::start(zk(proxy.addr(), &words)));
+async fn item_is_redelivered_when_consumer_is_partitioned() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let item = vec![b'x'; LARGE_ITEM_BYTES];
+    assert_exit(
+        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
+        0,
+        "",
+    );
+    let args = ["queue", "/a", "take", "--session-timeout", "3s"];
+    let mut consumer = wait_until_printing(Process::spawn(zk(proxy.addr(), &args)));
     for direction in [Direction::ToServer, Direction::ToClient] {
         proxy.stall(direction, true);
     }
-    wait_until("it gives up", || taker.has_ended());
-    let ran = taker.ended();
-    assert_eq!(ran.status, 76, "{}", ran.err);
+    wait_until("it gives up", || consumer.has_exited());
+    let output = consumer.finish();
+    assert_eq!(output.status, 76, "{}", output.stderr);
     assert!(
-        ran.err
+        output
+            .stderr
             .contains("could not be taken out of the queue, because "),
         "{}",
-        ran.err
+        output.stderr
     );
-    let ran = world.zk(&["queue", "/a", "take"]);
-    assert_eq!((ran.status, ran.bytes.len()), (0, LONG + 1), "{}", ran.err);
+    let output = fixture.zk(&["queue", "/a", "take"]);
+    assert_eq!(
+        (output.status, output.stdout.len()),
+        (0, LARGE_ITEM_BYTES + 1),
+        "{}",
+        output.stderr
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signal_during_the_delete_of_a_simple_item_does_not_lose_it() {
-    let world = Fixture::start();
-    let proxy = Proxy::start(world.addr).await.unwrap();
-    world.text(&["queue", "/a", "--kind", "simple", "put", "one"]);
+async fn signal_during_delete_does_not_lose_simple_queue_item() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    fixture.zk_ok(&["queue", "/a", "--kind", "simple", "put", "one"]);
     proxy.stall_at_request(&[OpCode::MULTI]);
     let take = ["queue", "/a", "--kind", "simple", "take"];
-    let taker = Running::start(zk(proxy.addr(), &take));
+    let consumer = Process::spawn(zk(proxy.addr(), &take));
     wait_until("the delete", || proxy.requests().contains(&OpCode::MULTI));
-    taker.signal("TERM");
+    consumer.signal("TERM");
     proxy.heal();
-    let ran = taker.ended();
+    let output = consumer.finish();
     // The reply may overtake the signal. The item is then printed instead of put back.
-    let left = world.zk(&["queue", "/a", "--kind", "simple", "peek"]);
-    assert_eq!(ran.out() + &left.out(), "one\n", "{}", ran.err);
+    let remaining = fixture.zk(&["queue", "/a", "--kind", "simple", "peek"]);
+    assert_eq!(
+        output.stdout_text() + &remaining.stdout_text(),
+        "one\n",
+        "{}",
+        output.stderr
+    );
 }

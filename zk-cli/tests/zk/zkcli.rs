@@ -3,99 +3,103 @@
 use crate::support::Fixture;
 
 #[test]
-fn an_option_for_a_watch_waits_for_the_next_change() {
-    let world = Fixture::start();
-    world.text(&["create", "/a", "x\n"]);
-    let mut data = world.running(&["get", "-w", "/a"]);
-    assert_eq!(data.line(), "x");
-    let mut stat = world.running(&["stat", "-w", "/a"]);
-    assert!(stat.line().starts_with("cZxid"));
-    let mut children = world.running(&["ls", "-w", "/", "-o", "json"]);
+fn watch_flag_waits_for_next_change() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "x\n"]);
+    let mut data = fixture.spawn_zk(&["get", "-w", "/a"]);
+    assert_eq!(data.read_line(), "x");
+    let mut stat = fixture.spawn_zk(&["stat", "-w", "/a"]);
+    assert!(stat.read_line().starts_with("cZxid"));
+    let mut children = fixture.spawn_zk(&["ls", "-w", "/", "-o", "json"]);
     let names = "{\"children\":[\"a\",\"zookeeper\"],\"path\":\"/\"}";
-    assert_eq!(children.line(), names);
-    world.text(&["set", "/a", "y"]);
-    world.text(&["create", "/b"]);
-    assert_eq!(data.ended().out(), "changed /a\n");
-    assert!(stat.ended().out().ends_with("changed /a\n"));
-    let event = children.ended().out();
+    assert_eq!(children.read_line(), names);
+    fixture.zk_ok(&["set", "/a", "y"]);
+    fixture.zk_ok(&["create", "/b"]);
+    assert_eq!(data.finish().stdout_text(), "changed /a\n");
+    assert!(stat.finish().stdout_text().ends_with("changed /a\n"));
+    let event = children.finish().stdout_text();
     let start = "{\"event\":\"children\",\"path\":\"/\"";
     assert!(event.starts_with(start), "{event}");
 }
 
 #[test]
 fn data_can_be_written_and_read_in_base64() {
-    let world = Fixture::start();
-    world.text(&["create", "/a"]);
-    world.text(&["set", "-b", "/a", "/y1z\n"]);
-    assert_eq!(world.zk(&["get", "/a"]).bytes, b"\xff-s");
-    assert_eq!(world.text(&["get", "-b", "/a"]), "/y1z\n");
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a"]);
+    fixture.zk_ok(&["set", "-b", "/a", "/y1z\n"]);
+    assert_eq!(fixture.zk(&["get", "/a"]).stdout, b"\xff-s");
+    assert_eq!(fixture.zk_ok(&["get", "-b", "/a"]), "/y1z\n");
     let dump = "00000000  ff 2d 73                                         |.-s|\n";
-    assert_eq!(world.text(&["get", "-x", "/a"]), dump);
-    let json = world.text(&["get", "-x", "-o", "json", "/a"]);
+    assert_eq!(fixture.zk_ok(&["get", "-x", "/a"]), dump);
+    let json = fixture.zk_ok(&["get", "-x", "-o", "json", "/a"]);
     assert_eq!(json, "{\"data_hex\":\"ff2d73\",\"path\":\"/a\"}\n");
-    let refused = world.zk(&["set", "-b", "/a", "ä"]);
-    assert_eq!(refused.status, 2);
-    assert!(refused.err.contains("not in base64"), "{}", refused.err);
+    let rejected = fixture.zk(&["set", "-b", "/a", "ä"]);
+    assert_eq!(rejected.status, 2);
+    assert!(
+        rejected.stderr.contains("not in base64"),
+        "{}",
+        rejected.stderr
+    );
 }
 
 #[test]
 fn quotas_are_set_listed_and_removed() {
-    let world = Fixture::start();
-    world.text(&["create", "-p", "/app/a/b", "12345"]);
-    let none = "zk: /app/a: the node has no quota; setquota sets one\n";
-    assert_eq!(world.zk(&["listquota", "/app/a"]).err, none);
-    world.text(&["setquota", "-n", "5", "/app/a"]);
-    world.text(&["setquota", "-B", "100", "/app/a"]);
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "-p", "/app/a/b", "12345"]);
+    let no_quota = "zk: /app/a: the node has no quota; setquota sets one\n";
+    assert_eq!(fixture.zk(&["listquota", "/app/a"]).stderr, no_quota);
+    fixture.zk_ok(&["setquota", "-n", "5", "/app/a"]);
+    fixture.zk_ok(&["setquota", "-B", "100", "/app/a"]);
     assert_eq!(
-        world.text(&["listquota", "/app/a"]),
+        fixture.zk_ok(&["listquota", "/app/a"]),
         "nodes\t2\t5\t-\nbytes\t5\t-\t100\n"
     );
     assert_eq!(
-        world.text(&["listquota", "/app/a", "-o", "json"]),
+        fixture.zk_ok(&["listquota", "/app/a", "-o", "json"]),
         "{\"bytes\":{\"hard_quota\":\"100\",\"quota\":null,\"used\":\"5\"},\
          \"nodes\":{\"hard_quota\":null,\"quota\":\"5\",\"used\":\"2\"},\"path\":\"/app/a\"}\n"
     );
     for other in ["/app", "/app/a/b"] {
-        let refused = world.zk(&["setquota", "-n", "5", other]);
+        let rejected = fixture.zk(&["setquota", "-n", "5", other]);
         assert!(
-            refused.err.contains("/app/a has a quota"),
+            rejected.stderr.contains("/app/a has a quota"),
             "{}",
-            refused.err
+            rejected.stderr
         );
     }
-    let counted = world.zk(&["listquota", "/app/a/b"]).err;
+    let stderr = fixture.zk(&["listquota", "/app/a/b"]).stderr;
     assert!(
-        counted.contains("/app/a has one, which counts this node"),
-        "{counted}"
+        stderr.contains("/app/a has one, which counts this node"),
+        "{stderr}"
     );
 
     // The quota lies at the root, also for those who see only a part of the nodes.
-    let chroot = format!("{}/app", world.addr);
-    let below = world.text(&["-s", &chroot, "listquota", "/a"]);
-    assert_eq!(below, world.text(&["listquota", "/app/a"]));
+    let chroot = format!("{}/app", fixture.addr);
+    let chrooted = fixture.zk_ok(&["-s", &chroot, "listquota", "/a"]);
+    assert_eq!(chrooted, fixture.zk_ok(&["listquota", "/app/a"]));
 
-    world.text(&["delquota", "-n", "/app/a"]);
+    fixture.zk_ok(&["delquota", "-n", "/app/a"]);
     assert!(
-        world
-            .text(&["listquota", "/app/a"])
+        fixture
+            .zk_ok(&["listquota", "/app/a"])
             .starts_with("nodes\t2\t-\t-\n")
     );
-    world.text(&["delquota", "/app/a"]);
-    assert_eq!(world.text(&["ls", "/zookeeper/quota"]), "");
+    fixture.zk_ok(&["delquota", "/app/a"]);
+    assert_eq!(fixture.zk_ok(&["ls", "/zookeeper/quota"]), "");
     for root in ["/", "/zookeeper/config"] {
-        assert_eq!(world.zk(&["setquota", "-n", "5", root]).status, 2);
+        assert_eq!(fixture.zk(&["setquota", "-n", "5", root]).status, 2);
     }
 }
 
 #[test]
-fn commands_are_taken_as_zkcli_writes_them() {
-    let world = Fixture::start();
-    let server = world.addr.to_string();
-    let run = |words: &[&str]| {
-        let ran = world.zk_alone(words);
-        (ran.out(), ran.err)
+fn zkcli_argument_syntax_is_accepted() {
+    let fixture = Fixture::start();
+    let server = fixture.addr.to_string();
+    let run = |args: &[&str]| {
+        let output = fixture.zk_without_env(args);
+        (output.stdout_text(), output.stderr)
     };
-    let words = [
+    let args = [
         "-server",
         &server,
         "-timeout",
@@ -105,18 +109,18 @@ fn commands_are_taken_as_zkcli_writes_them() {
         "x",
         "world:anyone:rcd",
     ];
-    assert_eq!(run(&words), ("/a\n".to_owned(), String::new()));
+    assert_eq!(run(&args), ("/a\n".to_owned(), String::new()));
     assert_eq!(
         run(&["-server", &server, "getAcl", "/a"]).0,
         "world:anyone:cdr\n"
     );
-    let (_, err) = run(&["-server", &server, "delete", "/a", "7"]);
+    let (_, stderr) = run(&["-server", &server, "delete", "/a", "7"]);
     assert_eq!(
-        err,
+        stderr,
         "zk: /a: the node has another version; stat shows which\n"
     );
-    let (_, err) = run(&["-server", &server, "reconfig", "-remove", "3"]);
-    assert!(err.contains("reconfig"), "{err}");
+    let (_, stderr) = run(&["-server", &server, "reconfig", "-remove", "3"]);
+    assert!(stderr.contains("reconfig"), "{stderr}");
     assert_eq!(
         run(&["version"]).0,
         format!("zk {}\n", env!("CARGO_PKG_VERSION"))
@@ -124,22 +128,22 @@ fn commands_are_taken_as_zkcli_writes_them() {
 }
 
 #[test]
-fn a_file_names_the_members_that_are_to_be() {
-    let world = Fixture::start();
-    let folder = tempfile::TempDir::new().unwrap();
-    let file = folder.path().join("zoo.cfg");
+fn reconfig_rejects_file_without_members_and_invalid_options() {
+    let fixture = Fixture::start();
+    let dir = tempfile::TempDir::new().unwrap();
+    let file = dir.path().join("zoo.cfg");
     std::fs::write(&file, "tickTime=2000\n").unwrap();
-    let refused = world.zk(&["reconfig".as_ref(), "-file".as_ref(), file.as_os_str()]);
-    assert_eq!(refused.status, 2);
+    let rejected = fixture.zk(&["reconfig".as_ref(), "-file".as_ref(), file.as_os_str()]);
+    assert_eq!(rejected.status, 2);
     assert!(
-        refused.err.contains("no line that begins with server."),
+        rejected.stderr.contains("no line that begins with server."),
         "{}",
-        refused.err
+        rejected.stderr
     );
-    for words in [
+    for args in [
         &["reconfig"][..],
         &["reconfig", "-add", "4=a:1:2;3", "-members", "4=a:1:2;3"],
     ] {
-        assert_eq!(world.zk(words).status, 2, "{words:?}");
+        assert_eq!(fixture.zk(args).status, 2, "{args:?}");
     }
 }

@@ -55,7 +55,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 Phase::Connected { .. } => {
                     self.skip_oversized_body(bytes);
                     match self.decoder.decode(bytes) {
-                        Ok(Some(frame)) => self.frame(now, frame),
+                        Ok(Some(frame)) => self.on_frame(now, frame),
                         Ok(None) => break,
                         Err(error) => match self.on_oversized_frame(now, error, bytes) {
                             Ok(false) => break,
@@ -116,17 +116,17 @@ impl<S: ReplyTo> SessionCore<S> {
         read_only && self.seen_writable
     }
 
-    fn frame(&mut self, now: Time, mut frame: Bytes) -> Result<(), ProtocolViolation> {
-        let mut reader = Reader::new(&frame, "ReplyHeader");
+    fn on_frame(&mut self, now: Time, mut on_frame: Bytes) -> Result<(), ProtocolViolation> {
+        let mut reader = Reader::new(&on_frame, "ReplyHeader");
         let header = ReplyHeader::decode(&mut reader).map_err(|_| "a reply without a header")?;
         if header.xid == Xid::NOTIFICATION {
             let event =
                 WatcherEvent::decode(&mut reader).map_err(|_| "an event that cannot be decoded")?;
-            return self.event(header.zxid, &event);
+            return self.on_watch_event(header.zxid, &event);
         }
         let header_bytes = reader.position();
-        frame.advance(header_bytes);
-        self.on_response(now, header, Body::Complete(frame))
+        on_frame.advance(header_bytes);
+        self.on_response(now, header, Body::Complete(on_frame))
     }
 
     /// What a frame means that is no event.
@@ -164,21 +164,27 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    fn event(&mut self, zxid: Zxid, event: &WatcherEvent<'_>) -> Result<(), ProtocolViolation> {
+    fn on_watch_event(
+        &mut self,
+        zxid: Zxid,
+        on_watch_event: &WatcherEvent<'_>,
+    ) -> Result<(), ProtocolViolation> {
         let known_types = [
             EventType::NODE_CREATED,
             EventType::NODE_DELETED,
             EventType::NODE_DATA_CHANGED,
             EventType::NODE_CHILDREN_CHANGED,
         ];
-        if !known_types.contains(&event.event_type) {
+        if !known_types.contains(&on_watch_event.event_type) {
             return Err("an event of an unknown type");
         }
         // Before 3.9, and for events made good after a reconnect, servers do not say.
         let zxid = Some(zxid).filter(|zxid| zxid.0 > 0);
-        let path = event.path.or_empty();
-        let deliveries = self.watches.fire(event.event_type, event.state, path, zxid);
-        tracing::trace!(session = %self.session_id(), kind = ?event.event_type, path, watchers = deliveries.len(), "event");
+        let path = on_watch_event.path.or_empty();
+        let deliveries =
+            self.watches
+                .fire(on_watch_event.event_type, on_watch_event.state, path, zxid);
+        tracing::trace!(session = %self.session_id(), kind = ?on_watch_event.event_type, path, watchers = deliveries.len(), "event");
         self.deliver(deliveries);
         Ok(())
     }

@@ -50,7 +50,7 @@ pub(crate) fn write_request(
     let mark = begin_frame(out);
     ConnectRequest {
         protocol_version: 0,
-        last_zxid_seen: last_zxid_seen,
+        last_zxid_seen,
         timeout: timeout_ms,
         session_id: session.map_or(SessionId(0), |session| session.id),
         passwd: session.map_or_else(Password::zero, |session| session.password.clone()),

@@ -103,7 +103,7 @@ impl Keepalive {
                 .is_none_or(|renewal| renewal.sent_at <= sent_at)
         {
             self.renewal = Some(Renewal {
-                sent_at: sent_at,
+                sent_at,
                 safe_until: sent_at.plus(self.timeout_ms),
             });
         }

@@ -219,8 +219,8 @@ impl<S: ReplyTo> SessionCore<S> {
             self.rotation.next_host(),
             self.keepalive.connect_timeout_ms(hosts),
         );
-        let is_working = self.holding && self.safety_deadline().is_some_and(|at| now < at);
-        if !is_working || hosts == 1 {
+        let deadline_applies = self.holding && self.safety_deadline().is_some_and(|at| now < at);
+        if !deadline_applies || hosts == 1 {
             return (host, default_timeout_ms);
         }
         let host = match self.silent_host {

@@ -436,7 +436,7 @@ impl WatchRegistry {
             let [data, exist, child, persistent_paths, recursive] = lists;
             batches.push((
                 SetWatches2 {
-                    relative_zxid: relative_zxid,
+                    relative_zxid,
                     data_watches: take_list(data),
                     exist_watches: take_list(exist),
                     child_watches: take_list(child),

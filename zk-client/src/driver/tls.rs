@@ -88,11 +88,13 @@ impl AsyncWrite for TlsTransport {
 fn explain_tls_error(error: io::Error) -> io::Error {
     use AlertDescription as Alert;
     let denied = |text: String| io::Error::new(io::ErrorKind::PermissionDenied, text);
-    let plain = "the server does not take TLS on this port";
-    let or_busy =
+    let no_tls = "the server does not take TLS on this port";
+    let other_causes =
         "does not serve yet, or has too many connections from one address (maxClientCnxns)";
     match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => denied(plain.to_owned()),
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            denied(no_tls.to_owned())
+        }
         Some(Error::AlertReceived(
             alert @ (Alert::BadCertificate
             | Alert::CertificateRequired
@@ -114,7 +116,7 @@ fn explain_tls_error(error: io::Error) -> io::Error {
         Some(reason) => denied(format!("TLS failed: {reason}")),
         // To a server without TLS the first bytes are the length of a frame that is too long.
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            denied(format!("{plain}, {or_busy}"))
+            denied(format!("{no_tls}, {other_causes}"))
         }
         None => error,
     }

@@ -9,7 +9,7 @@ use zk_proto::{Acl, OpCode, Stat};
 
 use super::call::{Call, ViewPath};
 use super::create_options::CreateOptionsError;
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::into_future;
 use super::multi::ANY_VERSION;
 use crate::client::Client;

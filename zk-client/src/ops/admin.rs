@@ -9,7 +9,7 @@ use zk_proto::{ErrorCode, OpCode, ZPathBuf, session};
 
 use super::call::{Call, NoBody, ViewPath};
 use super::data::NodeData;
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::into_future;
 use super::path::IntoPath;
 use crate::client::Client;

@@ -8,7 +8,7 @@ use zk_proto::session::Children2Response;
 use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::into_future;
 use super::watch::WatchedGetChildren;
 use crate::client::Client;

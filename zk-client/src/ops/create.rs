@@ -458,7 +458,7 @@ impl<'b> CreateOperation<'b> {
             (Some(ErrorCode::NO_NODE), Some(mode)) if self.rounds < MAX_ROUNDS => {
                 self.rounds += 1;
                 let acl = self.builder.parents_acl.as_deref();
-                let created = parents::make(client, self.parent(), mode, acl, budget).await?;
+                let created = parents::make_path(client, self.parent(), mode, acl, budget).await?;
                 if created {
                     Ok(Step::Continue)
                 } else {

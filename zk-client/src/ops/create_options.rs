@@ -79,9 +79,9 @@ impl CreateOptions {
     /// `acl` is the view's.
     pub(crate) fn check(
         &self,
-        acl: Option<&[Acl]>,
+        view_acl: Option<&[Acl]>,
     ) -> Result<CheckedOptions<'_>, CreateOptionsError> {
-        let acl = match self.acl.as_deref().or(acl) {
+        let acl = match self.acl.as_deref().or(view_acl) {
             Some(acl) => acl.to_vec(),
             None => vec![Acl::open_unsafe()],
         };

@@ -10,7 +10,7 @@ use zk_proto::session::{GetDataResponse, SetDataRequest, StatResponse};
 use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::into_future;
 use super::multi::ANY_VERSION;
 use super::watch::{WatchedExists, WatchedGetData};

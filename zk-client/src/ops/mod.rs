@@ -9,7 +9,7 @@
 //! | `watch` | reads that leave a watch, persistent watches |
 //! | `admin` | sync, identities, ephemerals, configuration |
 //! | `call` | the way to the session, the only one |
-//! | `explain` | what else is known of a refusal |
+//! | `error_hints` | what else is known of a refusal |
 //!
 //! Every builder is a description until it is awaited (or its `send` is). Requests are ordered when they are first polled,
 //! not when they are described; to pipeline, join the futures in the wanted order.
@@ -22,7 +22,7 @@ mod create;
 mod create_options;
 mod data;
 pub(crate) mod delete;
-mod explain;
+mod error_hints;
 mod into_data;
 mod multi;
 mod multi_read;
@@ -50,7 +50,7 @@ pub use watch::{Watch, WatchedExists, WatchedGetChildren, WatchedGetData};
 
 pub(crate) use admin::CONFIG_PATH;
 pub(crate) use multi::ANY_VERSION;
-pub(crate) use parents::make as make_path;
+pub(crate) use parents::make_path;
 
 use crate::client::Client;
 

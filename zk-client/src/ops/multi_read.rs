@@ -8,7 +8,7 @@ use zk_proto::session::{MultiOp, MultiRequest, MultiResponse, MultiResult, PathW
 
 use super::call::{Call, ViewPath};
 use super::data::NodeData;
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::multi_results::{Handle, next_id};
 use super::path::IntoPath;
 use crate::client::Client;

@@ -18,7 +18,7 @@ const MAX_EXTRA_NO_NODE_RETRIES: usize = 8;
 
 /// Creates `path` (as the view of `client` sees it) and its missing ancestors, up to but without the root that the
 /// connect string gave. What exists already is left as it is. False if `path` is that root: there is nothing to make.
-pub(crate) async fn make(
+pub(crate) async fn make_path(
     client: &Client,
     path: &str,
     mode: CreateMode,

@@ -47,9 +47,9 @@ pub fn prefix(id: Uuid) -> String {
 /// A UUID for the next attempt, where a node of the last one is still there and does not count. It has the version of the old one, by
 /// which its creator may know its nodes.
 pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
-    const VERSION: usize = 6;
+    const VERSION_BYTE: usize = 6;
     let mut bytes = random_id().into_bytes();
-    bytes[VERSION] = (id.as_bytes()[VERSION] & 0xf0) | (bytes[VERSION] & 0x0f);
+    bytes[VERSION_BYTE] = (id.as_bytes()[VERSION_BYTE] & 0xf0) | (bytes[VERSION_BYTE] & 0x0f);
     Uuid::from_bytes(bytes)
 }
 

@@ -12,7 +12,7 @@ use zk_proto::{ErrorCode, OpCode, Stat};
 use super::call::{Call, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
-use super::explain::await_reply;
+use super::error_hints::await_reply;
 use super::into_future;
 use super::path::IntoPath;
 use crate::client::Client;

@@ -8,14 +8,14 @@ mod ops_create;
 mod ops_data;
 mod ops_watch;
 mod session_backoff;
-mod session_end;
-mod session_ends_all;
+mod session_close;
+mod session_dedicated_thread;
 mod session_faults;
 mod session_hosts;
 mod session_logs;
-mod session_own_thread;
 mod session_pause;
 mod session_runtime;
+mod session_teardown;
 #[cfg(feature = "rustls")]
 mod session_tls;
 mod session_unreachable;

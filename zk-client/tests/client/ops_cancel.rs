@@ -1,20 +1,20 @@
 //! What the sections *Cancellation* promise, with futures dropped at every await point.
 
-use crate::support::{connect, retrying};
+use crate::support::{connect, connect_retrying};
 use testkit::cancel::{drop_at, drop_points};
 use testkit::fake::{FakeServer, Fault};
 use zk_client::{Client, CreateMode, OpCode};
 
 /// More than any operation below needs; each loop checks that its longest run got to the end.
-const POLLS: usize = 24;
+const MAX_POLLS: usize = 24;
 
 /// The session still matches replies with requests (fs C11).
-async fn still_in_step(client: &Client, fake: &FakeServer) {
+async fn assert_session_usable(client: &Client, fake: &FakeServer) {
     let expected = fake.tree(|tree| tree.nodes["/known"].data.clone());
     assert_eq!(client.get_data("/known").await.unwrap().data, expected);
 }
 
-async fn start() -> (FakeServer, Client) {
+async fn setup() -> (FakeServer, Client) {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/known", "known").await.unwrap();
@@ -22,44 +22,48 @@ async fn start() -> (FakeServer, Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c11_reads_are_safe() {
-    let (fake, client) = start().await;
+async fn fs_c11_reads_are_cancel_safe() {
+    let (fake, client) = setup().await;
     let mut finished = 0;
-    for when in drop_points(POLLS) {
+    for drop_point in drop_points(MAX_POLLS) {
         finished += usize::from(
-            drop_at(client.get_data("/known").send(), when)
+            drop_at(client.get_data("/known").send(), drop_point)
                 .await
                 .is_some(),
         );
         finished += usize::from(
-            drop_at(client.get_children("/").send(), when)
+            drop_at(client.get_children("/").send(), drop_point)
                 .await
                 .is_some(),
         );
-        finished += usize::from(drop_at(client.exists("/nope").send(), when).await.is_some());
-        finished += usize::from(drop_at(client.sync("/"), when).await.is_some());
-        still_in_step(&client, &fake).await;
+        finished += usize::from(
+            drop_at(client.exists("/nope").send(), drop_point)
+                .await
+                .is_some(),
+        );
+        finished += usize::from(drop_at(client.sync("/"), drop_point).await.is_some());
+        assert_session_usable(&client, &fake).await;
     }
     assert!(finished > 0);
     assert_eq!(fake.children("/"), ["known"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r6_a_protected_create_leaves_nothing_behind() {
-    let (fake, client) = start().await;
+async fn fs_r6_canceled_protected_create_leaves_no_orphan() {
+    let (fake, client) = setup().await;
     let mut finished = 0;
-    for when in drop_points(POLLS) {
+    for drop_point in drop_points(MAX_POLLS) {
         let create = client
             .create("/locks/lock-", "")
             .mode(CreateMode::EphemeralSequential)
             .with_container_parents()
             .protected()
             .send();
-        if let Some(created) = drop_at(create, when).await {
+        if let Some(created) = drop_at(create, drop_point).await {
             finished += 1;
             client.delete(&created.unwrap().path).await.unwrap();
         }
-        still_in_step(&client, &fake).await;
+        assert_session_usable(&client, &fake).await;
         fake.wait_until("no node is left", |fake| fake.children("/locks").is_empty())
             .await;
     }
@@ -67,19 +71,19 @@ async fn fs_r6_a_protected_create_leaves_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r6_nor_does_one_whose_reply_was_lost() {
+async fn fs_r6_canceled_protected_create_with_lost_reply_leaves_no_orphan() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/known", "known").await.unwrap();
     let mut finished = 0;
-    for when in drop_points(POLLS) {
+    for drop_point in drop_points(MAX_POLLS) {
         fake.inject_fault(OpCode::CREATE2, Fault::DisconnectAfter);
         let create = client
             .create("/lock-", "")
             .mode(CreateMode::EphemeralSequential)
             .protected()
             .send();
-        if let Some(created) = drop_at(create, when).await {
+        if let Some(created) = drop_at(create, drop_point).await {
             finished += 1;
             client
                 .delete(&created.unwrap().path)
@@ -87,7 +91,7 @@ async fn fs_r6_nor_does_one_whose_reply_was_lost() {
                 .await
                 .unwrap();
         }
-        still_in_step(&client, &fake).await;
+        assert_session_usable(&client, &fake).await;
         fake.wait_until("no node is left", |fake| fake.children("/") == ["known"])
             .await;
         fake.clear_faults();
@@ -96,15 +100,15 @@ async fn fs_r6_nor_does_one_whose_reply_was_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guaranteed_delete_is_finished_by_the_worker() {
-    let (fake, client) = start().await;
-    for when in drop_points(POLLS) {
+async fn canceled_guaranteed_delete_completes_in_background() {
+    let (fake, client) = setup().await;
+    for drop_point in drop_points(MAX_POLLS) {
         client.create("/gone", "").await.unwrap();
         let polled = !matches!(
-            when,
+            drop_point,
             testkit::cancel::DropPoint::AfterPoll(0) | testkit::cancel::DropPoint::OnWake(0)
         );
-        let _ = drop_at(client.delete("/gone").guaranteed().send(), when).await;
+        let _ = drop_at(client.delete("/gone").guaranteed().send(), drop_point).await;
         if polled {
             fake.wait_until("the node is gone", |fake| fake.children("/") == ["known"])
                 .await;
@@ -112,54 +116,58 @@ async fn a_guaranteed_delete_is_finished_by_the_worker() {
             // Never polled, never begun.
             client.delete("/gone").await.unwrap();
         }
-        still_in_step(&client, &fake).await;
+        assert_session_usable(&client, &fake).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_happen_whole_or_not_at_all() {
-    let (fake, client) = start().await;
-    for when in drop_points(POLLS) {
+async fn canceled_multi_is_atomic() {
+    let (fake, client) = setup().await;
+    for drop_point in drop_points(MAX_POLLS) {
         let mut multi = client.multi();
         multi.create("/m", "");
         multi.create("/m/n", "");
-        let _ = drop_at(multi.commit(), when).await;
-        let _ = drop_at(client.set_data("/m", format!("{when:?}")).send(), when).await;
-        still_in_step(&client, &fake).await;
-        let there = fake.children("/");
+        let _ = drop_at(multi.commit(), drop_point).await;
+        let _ = drop_at(
+            client.set_data("/m", format!("{drop_point:?}")).send(),
+            drop_point,
+        )
+        .await;
+        assert_session_usable(&client, &fake).await;
+        let children = fake.children("/");
         assert!(
-            there == ["known"] || fake.children("/m") == ["n"],
-            "half a transaction after {when:?}: {there:?}"
+            children == ["known"] || fake.children("/m") == ["n"],
+            "half a transaction after {drop_point:?}: {children:?}"
         );
         client.delete("/m").with_children().quietly().await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recursive_delete_can_be_taken_up_again() {
-    let (fake, client) = start().await;
-    for when in drop_points(POLLS) {
+async fn canceled_recursive_delete_can_be_retried() {
+    let (fake, client) = setup().await;
+    for drop_point in drop_points(MAX_POLLS) {
         for path in ["/t", "/t/a", "/t/a/1", "/t/b"] {
             client.create(path, "").await.unwrap();
         }
-        let _ = drop_at(client.delete("/t").with_children().send(), when).await;
+        let _ = drop_at(client.delete("/t").with_children().send(), drop_point).await;
         client.delete("/t").with_children().quietly().await.unwrap();
         assert_eq!(fake.children("/"), ["known"]);
-        still_in_step(&client, &fake).await;
+        assert_session_usable(&client, &fake).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guaranteed_recursive_delete_is_finished_by_the_worker() {
-    let (fake, client) = start().await;
-    for when in drop_points(POLLS) {
+async fn canceled_guaranteed_recursive_delete_completes_in_background() {
+    let (fake, client) = setup().await;
+    for drop_point in drop_points(MAX_POLLS) {
         for path in ["/t", "/t/a", "/t/a/1", "/t/b"] {
             client.create(path, "").await.unwrap();
         }
         let delete = client.delete("/t").with_children();
-        let _ = drop_at(delete.guaranteed().send(), when).await;
+        let _ = drop_at(delete.guaranteed().send(), drop_point).await;
         if matches!(
-            when,
+            drop_point,
             testkit::cancel::DropPoint::AfterPoll(0) | testkit::cancel::DropPoint::OnWake(0)
         ) {
             // Never polled, never begun.
@@ -167,6 +175,6 @@ async fn a_guaranteed_recursive_delete_is_finished_by_the_worker() {
         }
         fake.wait_until("the nodes are gone", |fake| fake.children("/") == ["known"])
             .await;
-        still_in_step(&client, &fake).await;
+        assert_session_usable(&client, &fake).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{connect, retrying};
+use crate::support::{connect, connect_retrying};
 use testkit::fake::{FakeServer, Fault};
 use uuid::Uuid;
 use zk_client::retry::RetryNTimes;
@@ -11,7 +11,7 @@ use zk_client::{Acl, CreateMode, ErrorCode, ErrorKind, OpCode, Outcome, SessionI
 const CREATE: OpCode = OpCode::CREATE2;
 
 #[tokio::test(start_paused = true)]
-async fn each_kind_arrives_as_it_was_asked_for() {
+async fn create_supports_every_mode() {
     use CreateMode::*;
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
@@ -24,8 +24,8 @@ async fn each_kind_arrives_as_it_was_asked_for() {
         (PersistentWithTtl, "/f"),
         (PersistentSequentialWithTtl, "/g-0000000006"),
     ] {
-        let asked = name.trim_end_matches(|c: char| c.is_ascii_digit());
-        let mut create = client.create(asked, "x").mode(mode);
+        let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let mut create = client.create(prefix, "x").mode(mode);
         if mode.is_ttl() {
             create = create.ttl(Duration::from_secs(1));
         }
@@ -44,7 +44,7 @@ async fn each_kind_arrives_as_it_was_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_makes_no_request_is_refused_before_it_is_sent() {
+async fn invalid_create_fails_without_sending_request() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let second = Duration::from_secs(1);
@@ -84,7 +84,7 @@ async fn what_makes_no_request_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
+async fn missing_parents_are_created_with_requested_mode_and_acl() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let error = client.create("/a/b/c", "").await.unwrap_err();
@@ -118,7 +118,7 @@ async fn parents_are_made_from_the_bottom_with_their_mode_and_acl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
+async fn fs_r20_vanishing_parents_are_recreated_up_to_limit() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     // The sweeper takes the container away between its creation and that of the child, three times.
@@ -155,7 +155,7 @@ async fn fs_r20_parents_that_vanish_are_made_again_but_not_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_protected_name_follows_curators_contract() {
+async fn protected_node_name_matches_curator_format() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let id = Uuid::parse_str("870f69b4-5e3c-4dcb-94b0-278556d7761f").unwrap();
@@ -174,9 +174,9 @@ async fn a_protected_name_follows_curators_contract() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
+async fn fs_c2_protected_create_finds_its_node_after_lost_reply() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let mode = CreateMode::EphemeralSequential;
     let created = client
@@ -197,9 +197,9 @@ async fn fs_c2_a_lost_reply_is_found_again_and_there_is_one_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_create_that_never_arrived_is_made_after_the_search() {
+async fn protected_create_is_resent_when_request_was_lost() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectBefore);
     fake.inject_fault(CREATE, Fault::DisconnectBefore);
     client
@@ -215,9 +215,9 @@ async fn a_create_that_never_arrived_is_made_after_the_search() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
+async fn fs_c2_unprotected_create_reports_unknown_outcome_after_lost_reply() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let error = client
         .create("/lock-", "")
@@ -236,9 +236,9 @@ async fn fs_c2_without_protection_the_unknown_outcome_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
+async fn fs_c3_protected_create_ignores_node_of_expired_session() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::ExpireAfter);
     let id = Uuid::parse_str("870f69b4-5e3c-8dcb-94b0-278556d7761f").unwrap();
     let created = client
@@ -249,8 +249,8 @@ async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
         .unwrap();
     // Another UUID, and still of the version by which the caller knows its nodes.
     let name = created.path.name().unwrap();
-    let new = protected::id(name).unwrap();
-    assert!(new != id && new.get_version_num() == 8, "{name}");
+    let new_id = protected::id(name).unwrap();
+    assert!(new_id != id && new_id.get_version_num() == 8, "{name}");
     assert_eq!(created.stat.ephemeral_owner, client.session_id());
     // The old session's node is helped away, whenever the server gets to it.
     fake.wait_until("only the new node is left", |fake| {
@@ -260,7 +260,7 @@ async fn fs_c3_a_node_of_the_expired_session_does_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn giving_up_leaves_the_node_to_the_worker() {
+async fn failed_protected_create_deletes_orphan_in_background() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);
@@ -277,9 +277,9 @@ async fn giving_up_leaves_the_node_to_the_worker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idempotent_create_recognises_its_own_node_only() {
+async fn idempotent_create_accepts_only_its_own_node() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);
     let created = client.create("/a", "mine").idempotent().await.unwrap();
     assert_eq!(
@@ -323,10 +323,10 @@ async fn retries_are_counted_per_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
+async fn view_acl_applies_to_created_nodes_and_parents() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    let (readable, mine) = (vec![Acl::read_unsafe()], vec![Acl::creator_all()]);
+    let (readable, creator_only) = (vec![Acl::read_unsafe()], vec![Acl::creator_all()]);
     let view = client.with_acl(readable.clone());
     view.create("/a/b", "").with_parents().await.unwrap();
     let mut multi = view.multi();
@@ -338,13 +338,16 @@ async fn a_view_gives_its_access_list_to_nodes_and_their_parents() {
     for path in ["/a", "/a/b", "/c"] {
         assert_eq!(acl(path), readable, "{path}");
     }
-    assert_eq!((acl("/d"), acl("/e")), (mine, vec![Acl::open_unsafe()]));
+    assert_eq!(
+        (acl("/d"), acl("/e")),
+        (creator_only, vec![Acl::open_unsafe()])
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_view_of_one_session_does_nothing_in_the_next() {
+async fn session_bound_view_fails_after_session_expires() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     let session = client.session_id();
     let view = client.with_session(session);
     view.create("/a", "").await.unwrap();
@@ -376,7 +379,7 @@ async fn a_view_of_one_session_does_nothing_in_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_there_gets_the_data_if_its_creator_wants_that() {
+async fn or_set_data_updates_existing_node() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let first = client.create("/a", "1").or_set_data().await.unwrap();

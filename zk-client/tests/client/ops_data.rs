@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::support::through;
-use crate::support::{connect, retrying};
+use crate::support::builder_via;
+use crate::support::{connect, connect_retrying};
 use testkit::fake::{FakeServer, Fault};
 use testkit::wait::with_timeout;
 use zk_client::{Acl, CreateMode, ErrorCode, OpCode, Outcome, Stat, WatcherType, zpath};
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_is_read() {
+async fn reads_return_written_data() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "one").await.unwrap();
@@ -92,9 +92,9 @@ async fn errors_carry_operation_path_and_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_are_repeated_and_writes_of_unknown_outcome_are_not() {
+async fn reads_are_retried_but_writes_with_unknown_outcome_are_not() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "0").await.unwrap();
     for fault in [Fault::DisconnectBefore, Fault::DisconnectAfter] {
         fake.inject_fault(OpCode::GET_DATA, fault);
@@ -127,9 +127,9 @@ async fn reads_are_repeated_and_writes_of_unknown_outcome_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r18_an_idempotent_write_is_applied_once() {
+async fn fs_r18_idempotent_set_data_is_applied_once() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "0").await.unwrap();
     fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
     let stat = client
@@ -174,14 +174,14 @@ async fn fs_r18_an_idempotent_write_is_applied_once() {
 
 /// The last attempt was refused, or never sent; the first one worked.
 #[tokio::test(start_paused = true)]
-async fn fs_r18_an_error_speaks_of_all_attempts() {
+async fn fs_r18_outcome_stays_unknown_when_retry_fails() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     client.create("/b", "").await.unwrap();
     fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
-    let gone = |tree: &mut testkit::fake::Tree| tree.delete("/a", -1).unwrap();
-    fake.inject_fault(OpCode::SET_DATA, Fault::MutateBefore(Box::new(gone)));
+    let delete_node = |tree: &mut testkit::fake::Tree| tree.delete("/a", -1).unwrap();
+    fake.inject_fault(OpCode::SET_DATA, Fault::MutateBefore(Box::new(delete_node)));
     let error = client.set_data("/a", "1").idempotent().await.unwrap_err();
     assert_eq!(
         (error.code(), error.outcome()),
@@ -189,10 +189,13 @@ async fn fs_r18_an_error_speaks_of_all_attempts() {
     );
 
     fake.inject_fault(OpCode::DELETE, Fault::DisconnectBefore);
-    let taken = |tree: &mut testkit::fake::Tree| {
+    let overwrite_node = |tree: &mut testkit::fake::Tree| {
         tree.set("/b", "theirs", 0).unwrap();
     };
-    fake.inject_fault(OpCode::DELETE, Fault::MutateBefore(Box::new(taken)));
+    fake.inject_fault(
+        OpCode::DELETE,
+        Fault::MutateBefore(Box::new(overwrite_node)),
+    );
     let error = client
         .delete("/b")
         .version(0)
@@ -215,7 +218,7 @@ async fn fs_r18_an_error_speaks_of_all_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
+async fn fs_r5_guaranteed_delete_survives_connection_loss() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -237,10 +240,10 @@ async fn fs_r5_a_guaranteed_delete_outlives_its_connection() {
 
 /// The worker goes on with the whole subtree, and with the rules of the view that was asked.
 #[tokio::test(start_paused = true)]
-async fn a_guaranteed_delete_with_children_outlives_its_connection() {
+async fn guaranteed_recursive_delete_survives_connection_loss() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    let fill = || {
+    let create_subtree = || {
         fake.tree(|tree| {
             for path in ["/app", "/app/t", "/app/t/a", "/app/t/a/1", "/app/t/b"] {
                 drop(tree.create(path, "", CreateMode::Persistent, 0));
@@ -249,14 +252,14 @@ async fn a_guaranteed_delete_with_children_outlives_its_connection() {
     };
     let view = client.with_namespace("/app").unwrap();
     for op in [OpCode::GET_CHILDREN2, OpCode::MULTI, OpCode::DELETE] {
-        fill();
+        create_subtree();
         for _ in 0..2 {
             fake.inject_fault(op, Fault::DisconnectBefore);
         }
         let delete = view.delete("/t").with_children().guaranteed();
         // Reads are repeated: then there is nothing to report.
-        let done = delete.await;
-        assert_eq!(done.is_ok(), op == OpCode::GET_CHILDREN2, "{done:?}");
+        let result = delete.await;
+        assert_eq!(result.is_ok(), op == OpCode::GET_CHILDREN2, "{result:?}");
         fake.wait_until("the worker deletes it", |fake| {
             fake.children("/app").is_empty()
         })
@@ -264,13 +267,13 @@ async fn a_guaranteed_delete_with_children_outlives_its_connection() {
         fake.clear_faults();
     }
     // The version is that of the node itself, as without the worker.
-    fill();
+    create_subtree();
     fake.inject_fault(OpCode::MULTI, Fault::DisconnectBefore);
-    let mut given_up = client.background_errors();
+    let mut errors = client.background_errors();
     let delete = view.delete("/t").version(7).with_children();
     assert!(delete.guaranteed().await.unwrap_err().is_transient());
-    let refused = with_timeout(given_up.next()).await.unwrap().to_string();
-    assert!(refused.contains("version"), "{refused}");
+    let message = with_timeout(errors.next()).await.unwrap().to_string();
+    assert!(message.contains("version"), "{message}");
     assert_eq!(
         (fake.children("/app"), fake.children("/app/t").len()),
         (vec!["t".to_owned()], 0)
@@ -278,7 +281,7 @@ async fn a_guaranteed_delete_with_children_outlives_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_do_not_enter_the_worker() {
+async fn guaranteed_delete_does_not_retry_server_errors() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -312,7 +315,7 @@ async fn answers_do_not_enter_the_worker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
+async fn only_idempotent_pipelined_write_is_retried_after_connection_loss() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(OpCode::CREATE2, Fault::DisconnectBefore);
@@ -330,7 +333,7 @@ async fn only_a_write_that_may_happen_twice_happens_without_an_earlier_one() {
 
 /// Others may have made a node of that name by then.
 #[tokio::test(start_paused = true)]
-async fn a_guaranteed_delete_of_one_session_does_not_happen_in_the_next() {
+async fn session_bound_guaranteed_delete_is_dropped_after_expiry() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -353,7 +356,7 @@ async fn a_guaranteed_delete_of_one_session_does_not_happen_in_the_next() {
 
 /// A server that takes no writes is no refusal: the client looks for one that does, and may be at it already.
 #[tokio::test(start_paused = true)]
-async fn the_worker_waits_for_a_server_that_takes_writes() {
+async fn background_delete_is_retried_while_server_is_read_only() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -376,9 +379,9 @@ async fn the_worker_waits_for_a_server_that_takes_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quiet_and_idempotent_deletes_take_absence_for_success() {
+async fn quiet_and_idempotent_deletes_treat_no_node_as_success() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.delete("/x").quietly().await.unwrap();
     client.create("/a", "").await.unwrap();
     fake.inject_fault(OpCode::DELETE, Fault::DisconnectAfter);
@@ -387,7 +390,7 @@ async fn quiet_and_idempotent_deletes_take_absence_for_success() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subtree_goes_whole_even_while_others_fill_it() {
+async fn recursive_delete_removes_concurrently_created_children() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.tree(|tree| {
@@ -395,10 +398,10 @@ async fn a_subtree_goes_whole_even_while_others_fill_it() {
             tree.create(path, "", CreateMode::Persistent, 0).unwrap();
         }
     });
-    let fill = |tree: &mut testkit::fake::Tree| {
+    let add_child = |tree: &mut testkit::fake::Tree| {
         drop(tree.create("/t/late", "", CreateMode::Persistent, 0))
     };
-    fake.inject_fault(OpCode::DELETE, Fault::MutateBefore(Box::new(fill)));
+    fake.inject_fault(OpCode::DELETE, Fault::MutateBefore(Box::new(add_child)));
     client.delete("/t").with_children().await.unwrap();
     assert_eq!(fake.children("/"), [""; 0]);
     assert_eq!(
@@ -418,7 +421,7 @@ async fn a_subtree_goes_whole_even_while_others_fill_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_multi_answers_each_handle_with_its_type() {
+async fn multi_returns_typed_result_for_each_handle() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -429,7 +432,7 @@ async fn a_multi_answers_each_handle_with_its_type() {
     let plain = plain.mode(CreateMode::PersistentSequential).handle();
     let container = multi.create("/a/c", "").mode(CreateMode::Container);
     let container = container.acl(vec![Acl::read_unsafe()]).handle();
-    let gone = multi.delete("/a/c").handle();
+    let deleted = multi.delete("/a/c").handle();
     let results = multi.commit().await.unwrap();
     assert_eq!(
         (
@@ -444,7 +447,7 @@ async fn a_multi_answers_each_handle_with_its_type() {
         results[container].stat.map(|stat: Stat| stat.czxid),
         Some(results.zxid())
     );
-    assert!(results.get(gone).is_some());
+    assert!(results.get(deleted).is_some());
     let foreign = client.multi().delete("/a").handle();
     assert!(results.get(foreign).is_none());
 
@@ -452,7 +455,7 @@ async fn a_multi_answers_each_handle_with_its_type() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_multi_names_the_operation_and_changes_nothing() {
+async fn failed_multi_identifies_operation_and_changes_nothing() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let mut multi = client.multi();
@@ -489,10 +492,10 @@ async fn a_failed_multi_names_the_operation_and_changes_nothing() {
     assert!(error.is_caused_by(bad) && !error.is_caused_by(missing) && error.code().is_none());
     // Each option counts whenever it is set: a sequential node may end in a slash.
     let mut multi = client.multi();
-    let timed = multi.create("/t", "").ttl(Duration::from_secs(1)).handle();
+    let with_ttl = multi.create("/t", "").ttl(Duration::from_secs(1)).handle();
     multi.create("/", "").mode(CreateMode::PersistentSequential);
     let error = multi.commit().await.unwrap_err();
-    assert!(error.is_caused_by(timed), "{error}");
+    assert!(error.is_caused_by(with_ttl), "{error}");
     assert_eq!(
         error.to_string(),
         "multi, operation 1 of 2: create \"/t\": a time to live needs mode() with CreateMode::PersistentWithTtl or \
@@ -502,7 +505,7 @@ async fn a_failed_multi_names_the_operation_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_of_reads_answers_each_on_its_own() {
+async fn multi_read_results_are_independent() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "x").await.unwrap();
@@ -522,7 +525,7 @@ async fn a_batch_of_reads_answers_each_on_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_view_hides_its_root_everywhere() {
+async fn namespace_is_stripped_from_all_returned_paths() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let app = client.with_namespace("/app/x").unwrap();
@@ -557,8 +560,8 @@ async fn a_view_hides_its_root_everywhere() {
         "whole components only"
     );
     let mut multi = app.multi();
-    let made = multi.create("/m", "").handle();
-    assert_eq!(multi.commit().await.unwrap()[made].path.as_str(), "/m");
+    let handle = multi.create("/m", "").handle();
+    assert_eq!(multi.commit().await.unwrap()[handle].path.as_str(), "/m");
     assert!(
         app.get_data("/gone")
             .await
@@ -579,7 +582,7 @@ async fn a_view_hides_its_root_everywhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_ends_a_call_that_is_not_answered() {
+async fn retry_deadline_fails_call_that_gets_no_reply() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(OpCode::GET_DATA, Fault::NoReply);
@@ -595,11 +598,11 @@ async fn a_deadline_ends_a_call_that_is_not_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_builder_says_whether_and_how_often_a_read_is_repeated() {
+async fn builder_retry_policy_controls_read_retries() {
     let fake = FakeServer::start().await;
-    let builder = || through(fake.proxy());
+    let builder = || builder_via(fake.proxy());
     let policy = |retries| zk_client::retry::RetryNTimes::new(retries, Duration::from_millis(1));
-    for (builder, is_repeated) in [
+    for (builder, is_retried) in [
         (builder(), true),
         (builder().without_retries(), false),
         (builder().retry(policy(0)), false),
@@ -608,6 +611,6 @@ async fn the_builder_says_whether_and_how_often_a_read_is_repeated() {
         let client = builder.connect().await.unwrap();
         fake.inject_fault(OpCode::GET_DATA, Fault::DisconnectAfter);
         let read = client.get_data("/").await;
-        assert_eq!(read.is_ok(), is_repeated, "{read:?}");
+        assert_eq!(read.is_ok(), is_retried, "{read:?}");
     }
 }

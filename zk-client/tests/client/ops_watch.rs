@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::support::through;
-use crate::support::{connect, retrying};
+use crate::support::builder_via;
+use crate::support::{connect, connect_retrying};
 use testkit::fake::{FakeServer, Fault};
 use testkit::wait::with_timeout;
 use zk_client::{CreateMode, EventKind, OpCode, WatchedEvent, WatcherType, zpath};
 
-fn plain(event: &WatchedEvent) -> (EventKind, &str) {
+fn kind_and_path(event: &WatchedEvent) -> (EventKind, &str) {
     (event.kind, event.path.as_str())
 }
 
@@ -17,7 +17,7 @@ fn create(tree: &mut testkit::fake::Tree, path: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_read_watches_what_it_read() {
+async fn one_shot_watches_fire_for_each_read_type() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (stat, created) = client.exists("/a").watch().await.unwrap();
@@ -25,11 +25,11 @@ async fn each_read_watches_what_it_read() {
     let (_, child) = client.get_children("/").watch().await.unwrap();
     fake.update_tree(|tree| create(tree, "/a"));
     assert_eq!(
-        plain(&with_timeout(created).await),
+        kind_and_path(&with_timeout(created).await),
         (EventKind::Created, "/a")
     );
     assert_eq!(
-        plain(&with_timeout(child).await),
+        kind_and_path(&with_timeout(child).await),
         (EventKind::ChildrenChanged, "/")
     );
 
@@ -38,21 +38,24 @@ async fn each_read_watches_what_it_read() {
     assert!(stat.is_some());
     fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     assert_eq!(
-        plain(&with_timeout(changed).await),
+        kind_and_path(&with_timeout(changed).await),
         (EventKind::DataChanged, "/a")
     );
     assert_eq!(
-        plain(&with_timeout(deleted).await),
+        kind_and_path(&with_timeout(deleted).await),
         (EventKind::DataChanged, "/a")
     );
 
     let (_, gone) = client.get_children("/a").watch().await.unwrap();
     fake.update_tree(|tree| tree.delete("/a", -1)).unwrap();
-    assert_eq!(plain(&with_timeout(gone).await), (EventKind::Deleted, "/a"));
+    assert_eq!(
+        kind_and_path(&with_timeout(gone).await),
+        (EventKind::Deleted, "/a")
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
+async fn fs_c10_watch_event_is_delivered_before_write_reply() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "0").await.unwrap();
@@ -75,7 +78,7 @@ async fn fs_c10_an_event_is_there_before_the_reply_that_shows_the_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_absent_node_gets_no_data_watch() {
+async fn failed_read_of_missing_node_sets_no_watch() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     assert!(client.get_data("/a").watch().await.is_err());
@@ -84,9 +87,9 @@ async fn an_absent_node_gets_no_data_watch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c8_a_change_during_a_lost_connection_fires_once() {
+async fn fs_c8_change_while_disconnected_fires_watch_once() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     let (_, created) = client.exists("/b").watch().await.unwrap();
@@ -99,24 +102,24 @@ async fn fs_c8_a_change_during_a_lost_connection_fires_once() {
     });
     fake.set_accepting(true);
     assert_eq!(
-        plain(&with_timeout(changed).await),
+        kind_and_path(&with_timeout(changed).await),
         (EventKind::DataChanged, "/a")
     );
     assert_eq!(
-        plain(&with_timeout(created).await),
+        kind_and_path(&with_timeout(created).await),
         (EventKind::Created, "/b")
     );
     assert_eq!(
-        plain(&with_timeout(child).await),
+        kind_and_path(&with_timeout(child).await),
         (EventKind::ChildrenChanged, "/")
     );
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_without_a_change_survives_a_lost_connection() {
+async fn untriggered_watch_survives_reconnect() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     fake.disconnect_all();
@@ -124,31 +127,31 @@ async fn a_watch_without_a_change_survives_a_lost_connection() {
     client.sync("/").await.unwrap();
     fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     assert_eq!(
-        plain(&with_timeout(changed).await),
+        kind_and_path(&with_timeout(changed).await),
         (EventKind::DataChanged, "/a")
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c9_a_watch_whose_reply_was_lost_is_set_by_the_repeat() {
+async fn fs_c9_retry_sets_watch_after_lost_reply() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     fake.inject_fault(OpCode::GET_DATA, Fault::DisconnectAfter);
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     assert_eq!(
-        plain(&with_timeout(changed).await),
+        kind_and_path(&with_timeout(changed).await),
         (EventKind::DataChanged, "/a")
     );
 }
 
 /// A reader that stands still for two timeouts: the session goes on, pings flow, and no event is lost.
 #[tokio::test(start_paused = true)]
-async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
+async fn fs_c12_unread_watch_does_not_block_session() {
     let fake = FakeServer::start().await;
     let timeout = Duration::from_secs(3);
-    let client = through(fake.proxy())
+    let client = builder_via(fake.proxy())
         .session_timeout(timeout)
         .connect()
         .await
@@ -168,14 +171,14 @@ async fn fs_c12_a_watch_that_nobody_reads_holds_nothing_up() {
     assert_eq!(client.session_id(), session);
     for _ in 0..changes {
         let event = with_timeout(async { watch.next().await.unwrap() }).await;
-        assert_eq!(plain(&event), (EventKind::DataChanged, "/a"));
+        assert_eq!(kind_and_path(&event), (EventKind::DataChanged, "/a"));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn persistent_watches_go_on_and_tell_of_gaps() {
+async fn persistent_watches_survive_reconnect_and_report_gap() {
     let fake = FakeServer::start().await;
-    let client = retrying(&fake).await;
+    let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
     let mut node = client.watch("/a").await.unwrap();
     let mut tree_watch = client.watch("/a").recursive().await.unwrap();
@@ -189,7 +192,7 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
         (EventKind::DataChanged, "/a"),
     ] {
         assert_eq!(
-            plain(&with_timeout(async { node.next().await.unwrap() }).await),
+            kind_and_path(&with_timeout(async { node.next().await.unwrap() }).await),
             expected
         );
     }
@@ -199,7 +202,7 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
         (EventKind::DataChanged, "/a"),
     ] {
         assert_eq!(
-            plain(&with_timeout(async { tree_watch.next().await.unwrap() }).await),
+            kind_and_path(&with_timeout(async { tree_watch.next().await.unwrap() }).await),
             expected
         );
     }
@@ -214,26 +217,26 @@ async fn persistent_watches_go_on_and_tell_of_gaps() {
     let gap = with_timeout(async { tree_watch.next().await.unwrap() }).await;
     assert_eq!(gap.kind, EventKind::Gap);
     let event = with_timeout(async { tree_watch.next().await.unwrap() }).await;
-    assert_eq!(plain(&event), (EventKind::Deleted, "/a/b/c"));
+    assert_eq!(kind_and_path(&event), (EventKind::Deleted, "/a/b/c"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c6_the_end_of_the_session_ends_every_watch_once() {
+async fn fs_c6_session_expiry_closes_every_watch_once() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
-    let mut going_on = client.watch("/a").await.unwrap();
+    let mut persistent = client.watch("/a").await.unwrap();
     fake.expire_all();
     let event = with_timeout(changed).await;
     assert_eq!(event.kind, EventKind::Closed);
-    let event = with_timeout(async { going_on.next().await.unwrap() }).await;
+    let event = with_timeout(async { persistent.next().await.unwrap() }).await;
     assert_eq!(event.kind, EventKind::Closed);
-    assert_eq!(going_on.next().await, None);
+    assert_eq!(persistent.next().await, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_watches_are_unregistered_at_the_server() {
+async fn dropped_watches_are_removed_from_server() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -257,33 +260,33 @@ async fn dropped_watches_are_unregistered_at_the_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_view_shows_its_own_paths_in_events() {
+async fn namespace_is_stripped_from_event_paths() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let app = client.with_namespace("/app").unwrap();
     app.ensure_namespace().await.unwrap();
-    let mut below = app.watch("/").recursive().await.unwrap();
+    let mut recursive = app.watch("/").recursive().await.unwrap();
     let (_, child) = app.get_children("/").watch().await.unwrap();
     fake.update_tree(|tree| create(tree, "/app/x"));
     assert_eq!(
-        plain(&with_timeout(async { below.next().await.unwrap() }).await),
+        kind_and_path(&with_timeout(async { recursive.next().await.unwrap() }).await),
         (EventKind::Created, "/x")
     );
     assert_eq!(
-        plain(&with_timeout(child).await),
+        kind_and_path(&with_timeout(child).await),
         (EventKind::ChildrenChanged, "/")
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_of_dropped_reads_are_not_left_behind() {
+async fn canceled_reads_do_not_leak_watches() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
-    for when in testkit::cancel::drop_points(8) {
-        let _ = testkit::cancel::drop_at(client.get_data("/a").watch().send(), when).await;
-        let _ = testkit::cancel::drop_at(client.exists("/nope").watch().send(), when).await;
-        let _ = testkit::cancel::drop_at(client.watch("/a").send(), when).await;
+    for drop_point in testkit::cancel::drop_points(8) {
+        let _ = testkit::cancel::drop_at(client.get_data("/a").watch().send(), drop_point).await;
+        let _ = testkit::cancel::drop_at(client.exists("/nope").watch().send(), drop_point).await;
+        let _ = testkit::cancel::drop_at(client.watch("/a").send(), drop_point).await;
         for path in ["/a", "/nope"] {
             fake.wait_until("no watch is left", |fake| fake.watches(path) == 0)
                 .await;

@@ -12,52 +12,63 @@ use crate::support::connect;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// 200 ms doubled up to 5 s, with half of each left to chance: some 20 in a minute. Without growth it would be 1200.
-const MOST_IN_A_MINUTE: usize = 30;
+const MAX_HANDSHAKES_PER_MINUTE: usize = 30;
 /// The longest wait, with the jitter of a loss.
-const LONGEST_WAIT: Duration = Duration::from_millis(5_200);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(5_200);
 
 /// Counts the handshakes of a minute, then lets the server recover, and waits for an answer.
-async fn a_minute_and_after(fake: &FakeServer, client: &Client, recover: impl FnOnce()) {
+async fn assert_backs_off_then_recovers(
+    fake: &FakeServer,
+    client: &Client,
+    recover: impl FnOnce(),
+) {
     let (session, before) = (client.session_id(), fake.handshakes());
     fake.disconnect_all();
     tokio::time::sleep(MINUTE).await;
     let handshakes = fake.handshakes() - before;
-    assert!((5..MOST_IN_A_MINUTE).contains(&handshakes), "{handshakes}");
+    assert!(
+        (5..MAX_HANDSHAKES_PER_MINUTE).contains(&handshakes),
+        "{handshakes}"
+    );
     recover();
-    let healed = Instant::now();
+    let recovered_at = Instant::now();
     while client.exists("/").await.is_err() {}
-    assert!(healed.elapsed() <= LONGEST_WAIT, "{:?}", healed.elapsed());
+    assert!(
+        recovered_at.elapsed() <= MAX_RECONNECT_DELAY,
+        "{:?}",
+        recovered_at.elapsed()
+    );
     assert_eq!(client.session_id(), session);
     // All is well: the next loss is followed by an attempt at once.
     let before = fake.handshakes();
     fake.disconnect_all();
-    let cut = Instant::now();
+    let disconnected_at = Instant::now();
     while client.exists("/").await.is_err() {}
     assert!(
-        cut.elapsed() <= Duration::from_millis(100),
+        disconnected_at.elapsed() <= Duration::from_millis(100),
         "{:?}",
-        cut.elapsed()
+        disconnected_at.elapsed()
     );
     assert_eq!(fake.handshakes() - before, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c8_a_server_that_always_refuses_the_watches_is_not_stormed() {
+async fn fs_c8_client_backs_off_when_server_rejects_set_watches() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (_, watch) = client.exists("/a").watch().await.unwrap();
     fake.set_rejected(Some((OpCode::SET_WATCHES, ErrorCode::MARSHALLING_ERROR)));
-    a_minute_and_after(&fake, &client, || fake.set_rejected(None)).await;
+    assert_backs_off_then_recovers(&fake, &client, || fake.set_rejected(None)).await;
     // The watch has come through it all.
     client.create("/a", "").await.unwrap();
     assert_ne!(watch.await.kind, EventKind::Closed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c13_a_server_that_shakes_hands_and_hangs_up_is_not_stormed() {
+async fn fs_c13_client_backs_off_when_server_closes_after_handshake() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.exists("/").await.unwrap();
     fake.set_close_after_handshake(true);
-    a_minute_and_after(&fake, &client, || fake.set_close_after_handshake(false)).await;
+    assert_backs_off_then_recovers(&fake, &client, || fake.set_close_after_handshake(false)).await;
 }

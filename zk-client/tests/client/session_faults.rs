@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::support::builder_via;
 use crate::support::connect;
-use crate::support::through;
 use testkit::fake::{FakeServer, Fault};
 use testkit::proxy::{Direction, Proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,11 +13,11 @@ use zk_client::{
 };
 
 /// Longer than any create's frame below.
-const LONGEST_FRAME: usize = 100;
+const MAX_FRAME_BYTES: usize = 100;
 
 /// TLS, and whatever writes in blocks, may take bytes and keep them.
 #[tokio::test]
-async fn a_stream_of_the_users_own_that_holds_bytes_back_is_flushed() {
+async fn buffered_custom_stream_is_flushed() {
     let fake = FakeServer::start().await;
     let address = fake.addr;
     let builder = Client::builder("fake")
@@ -31,20 +31,23 @@ async fn a_stream_of_the_users_own_that_holds_bytes_back_is_flushed() {
     client.close().await.unwrap();
 }
 
-async fn proxied(fake: &FakeServer) -> (Client, Proxy) {
+async fn connect_via_proxy(fake: &FakeServer) -> (Client, Proxy) {
     let proxy = fake.proxy();
-    let builder = through(proxy.clone());
+    let builder = builder_via(proxy.clone());
     let client = builder.reconnect_jitter(Duration::ZERO).connect().await;
     (client.unwrap(), proxy)
 }
 
-fn is_lost(error: &Error) -> bool {
+fn is_connection_loss(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::ConnectionLost) && error.outcome() == Outcome::Unknown
 }
 
-async fn until(client: &Client, wanted: impl FnMut(&SessionState) -> bool) -> SessionState {
+async fn wait_for_state(
+    client: &Client,
+    predicate: impl FnMut(&SessionState) -> bool,
+) -> SessionState {
     let mut states = client.state_changes();
-    let reached = tokio::time::timeout(Duration::from_secs(10), states.wait_for(wanted)).await;
+    let reached = tokio::time::timeout(Duration::from_secs(10), states.wait_for(predicate)).await;
     reached.expect("the state is reached").unwrap()
 }
 
@@ -54,61 +57,61 @@ async fn create_and_check(fake: &FakeServer, client: &Client, proxy: &Proxy, pat
     let result = client.create(path, "data").send().await;
     proxy.heal();
     if let Err(error) = &result {
-        assert!(is_lost(error), "{error}");
+        assert!(is_connection_loss(error), "{error}");
     }
     // The next request works, in the same session, and answers what was asked.
-    let there = client.exists(path).await.unwrap().is_some();
+    let exists = client.exists(path).await.unwrap().is_some();
     assert_eq!(client.session_id(), session);
-    let asked = (OpCode::CREATE2, path.to_owned());
+    let request = (OpCode::CREATE2, path.to_owned());
     let arrived = fake
         .requests()
         .iter()
-        .filter(|entry| **entry == asked)
+        .filter(|entry| **entry == request)
         .count();
     assert!(arrived <= 1, "sent {arrived} times");
-    assert_eq!(there, arrived == 1);
-    assert!(there || result.is_err(), "a success that did not happen");
+    assert_eq!(exists, arrived == 1);
+    assert!(exists || result.is_err(), "a success that did not happen");
     result.is_ok()
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c1_cut_at_every_byte_of_a_request() {
+async fn fs_c1_session_survives_disconnect_at_every_request_byte() {
     let fake = FakeServer::start().await;
-    let (client, proxy) = proxied(&fake).await;
-    let mut answered = Vec::new();
-    for bytes in 0..LONGEST_FRAME {
+    let (client, proxy) = connect_via_proxy(&fake).await;
+    let mut replied = Vec::new();
+    for bytes in 0..MAX_FRAME_BYTES {
         proxy.disconnect_after_bytes(Direction::ToServer, bytes);
-        answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
+        replied.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
     // Never answered up to the last byte, always from there on.
-    let whole = answered.iter().position(|ok| *ok).unwrap();
+    let first_success = replied.iter().position(|ok| *ok).unwrap();
     assert!(
-        whole > 40 && answered[whole..].iter().all(|ok| *ok),
-        "{answered:?}"
+        first_success > 40 && replied[first_success..].iter().all(|ok| *ok),
+        "{replied:?}"
     );
-    assert!(proxy.accepted() > whole);
+    assert!(proxy.accepted() > first_success);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c1_cut_at_every_byte_of_a_reply() {
+async fn fs_c1_session_survives_disconnect_at_every_reply_byte() {
     let fake = FakeServer::start().await;
-    let (client, proxy) = proxied(&fake).await;
-    let mut answered = Vec::new();
-    for bytes in 0..2 * LONGEST_FRAME {
+    let (client, proxy) = connect_via_proxy(&fake).await;
+    let mut replied = Vec::new();
+    for bytes in 0..2 * MAX_FRAME_BYTES {
         proxy.disconnect_after_bytes(Direction::ToClient, bytes);
-        answered.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
+        replied.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
-    let whole = answered.iter().position(|ok| *ok).unwrap();
+    let first_success = replied.iter().position(|ok| *ok).unwrap();
     assert!(
-        whole > 60 && answered[whole..].iter().all(|ok| *ok),
-        "{answered:?}"
+        first_success > 60 && replied[first_success..].iter().all(|ok| *ok),
+        "{replied:?}"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c1_cut_at_every_byte_of_the_handshake() {
+async fn fs_c1_session_survives_disconnect_at_every_handshake_byte() {
     let fake = FakeServer::start().await;
-    let (client, proxy) = proxied(&fake).await;
+    let (client, proxy) = connect_via_proxy(&fake).await;
     client.create("/a", "").await.unwrap();
     let session = client.session_id();
     for bytes in 0..49 {
@@ -126,9 +129,9 @@ async fn fs_c1_cut_at_every_byte_of_the_handshake() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
+async fn fs_c5_missing_reply_times_out_as_connection_loss() {
     let fake = FakeServer::start().await;
-    let client = through(fake.proxy())
+    let client = builder_via(fake.proxy())
         .session_timeout(Duration::from_secs(3))
         .connect()
         .await
@@ -140,7 +143,7 @@ async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
         fake.inject_fault(OpCode::PING, Fault::NoReply);
     }
     let error = client.create("/a", "").send().await.unwrap_err();
-    assert!(is_lost(&error), "{error}");
+    assert!(is_connection_loss(&error), "{error}");
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
     fake.clear_faults();
     client.create("/a", "").await.unwrap();
@@ -148,9 +151,9 @@ async fn fs_c5_a_swallowed_reply_is_noticed_by_the_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
+async fn locally_expired_session_is_replaced() {
     let fake = FakeServer::start().await;
-    let client = through(fake.proxy())
+    let client = builder_via(fake.proxy())
         .session_timeout(Duration::from_millis(600))
         .connect()
         .await
@@ -160,26 +163,26 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
     let session = client.session_id();
     fake.set_accepting(false);
     fake.disconnect_all();
-    until(&client, |state| {
+    wait_for_state(&client, |state| {
         *state == SessionState::Suspended { session }
     })
     .await;
     // One request is for this session only, the other waits for the next.
     let bound = client.with_session(session);
-    let (ended, _) = tokio::join!(
+    let (bound_result, _) = tokio::join!(
         bound.exists("/").send(),
-        until(&client, |state| *state == SessionState::Lost { session })
+        wait_for_state(&client, |state| *state == SessionState::Lost { session })
     );
     let other = client.clone();
-    let waits = tokio::spawn(async move { other.exists("/").await });
-    let error = ended.unwrap_err();
+    let waiting = tokio::spawn(async move { other.exists("/").await });
+    let error = bound_result.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
     assert_eq!(client.state(), SessionState::Lost { session });
     fake.set_accepting(true);
-    let state = until(&client, SessionState::is_connected).await;
+    let state = wait_for_state(&client, SessionState::is_connected).await;
     assert_ne!(state.session_id(), Some(session));
-    waits.await.unwrap().unwrap();
+    waiting.await.unwrap().unwrap();
     assert_eq!(
         events.next().await,
         Some(SessionState::Suspended { session })
@@ -192,32 +195,32 @@ async fn a_session_ends_by_the_clock_and_the_next_one_begins() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c6_an_expired_session_is_replaced_or_not_as_told() {
+async fn fs_c6_expiry_policy_controls_session_replacement() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let session = client.session_id();
     fake.expire_all();
-    let state = until(&client, |state| {
+    let state = wait_for_state(&client, |state| {
         state.is_connected() && state.session_id() != Some(session)
     })
     .await;
     assert!(state.session_id() > Some(session));
 
-    let client = through(fake.proxy())
+    let client = builder_via(fake.proxy())
         .on_expiry(ExpiryPolicy::Close)
         .connect()
         .await
         .unwrap();
     let session = client.session_id();
     fake.expire_all();
-    until(&client, |state| *state == SessionState::Lost { session }).await;
+    wait_for_state(&client, |state| *state == SessionState::Lost { session }).await;
     let error = client.exists("/").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     client.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn fs_c13_dead_hosts_are_passed_over() {
+async fn fs_c13_unreachable_hosts_are_skipped() {
     let fake = FakeServer::start().await;
     // Ports that nobody listens on, and a name that does not exist.
     let mut hosts = vec!["name.invalid:1".to_owned(), fake.addr.to_string()];
@@ -233,7 +236,7 @@ async fn fs_c13_dead_hosts_are_passed_over() {
 }
 
 #[tokio::test]
-async fn fs_c13_every_address_of_a_name_is_tried() {
+async fn fs_c13_every_resolved_address_is_tried() {
     let fake = FakeServer::start().await;
     // Where the name stands for more than one address, the others refuse.
     let host = format!("localhost:{}", fake.addr.port());
@@ -244,16 +247,14 @@ async fn fs_c13_every_address_of_a_name_is_tried() {
 }
 
 #[tokio::test]
-async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
-    let (cut_off, full) = (FakeServer::start().await, FakeServer::start().await);
-    cut_off.read_only(true);
-    full.set_accepting(false);
-    let hosts = format!("{},{}", cut_off.addr, full.addr);
+async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
+    let (partitioned, read_write) = (FakeServer::start().await, FakeServer::start().await);
+    partitioned.read_only(true);
+    read_write.set_accepting(false);
+    let hosts = format!("{},{}", partitioned.addr, read_write.addr);
     // Nobody is given a read-only server who did not ask for it.
-    let patience = Duration::from_millis(300);
-    let strict = Client::builder(&hosts)
-        .unwrap()
-        .connection_timeout(patience);
+    let timeout = Duration::from_millis(300);
+    let strict = Client::builder(&hosts).unwrap().connection_timeout(timeout);
     assert!(strict.connect().await.is_err());
     let client = Client::builder(&hosts)
         .unwrap()
@@ -261,33 +262,33 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
         .connect()
         .await
         .unwrap();
-    let reading = until(&client, SessionState::is_connected).await;
-    let session = reading.session_id().unwrap();
+    let read_only_state = wait_for_state(&client, SessionState::is_connected).await;
+    let session = read_only_state.session_id().unwrap();
     assert_eq!(
-        reading,
+        read_only_state,
         SessionState::Connected {
             session,
             read_only: true
         }
     );
     client.exists("/").await.unwrap();
-    let unseen = (client.healthy_for(), client.safe_for());
+    let remaining = (client.healthy_for(), client.safe_for());
     assert_eq!(
-        unseen,
+        remaining,
         (Duration::ZERO, Duration::ZERO),
         "the others may end the session"
     );
     let (_, watch) = client.exists("/a").watch().await.unwrap();
     // What took place on the other side of the cut: its first session has another number.
-    full.set_accepting(true);
-    Client::connect(full.addr.to_string()).await.unwrap();
-    let writing = until(
+    read_write.set_accepting(true);
+    Client::connect(read_write.addr.to_string()).await.unwrap();
+    let read_write_state = wait_for_state(
         &client,
         |state| matches!(state, SessionState::Connected { read_only, .. } if !read_only),
     )
     .await;
     assert_ne!(
-        writing.session_id(),
+        read_write_state.session_id(),
         Some(session),
         "what it gave out is unknown here"
     );
@@ -298,14 +299,14 @@ async fn fs_c17_from_a_read_only_server_to_one_that_takes_writes() {
         .await
         .unwrap();
     assert_ne!(event.kind, EventKind::Closed);
-    assert_eq!(full.children("/"), ["a"]);
+    assert_eq!(read_write.children("/"), ["a"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
+async fn fs_k3_safe_for_stays_positive_while_disconnected() {
     let fake = FakeServer::start().await;
     let timeout = Duration::from_secs(60);
-    let client = through(fake.proxy())
+    let client = builder_via(fake.proxy())
         .session_timeout(timeout)
         .start()
         .unwrap();
@@ -315,14 +316,17 @@ async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
     assert!(client.healthy_for() <= connected && connected <= timeout);
     fake.set_accepting(false);
     fake.disconnect_all();
-    until(&client, |state| !state.is_connected()).await;
-    let alone = client.safe_for();
-    assert!(!alone.is_zero() && alone <= connected, "{alone:?}");
+    wait_for_state(&client, |state| !state.is_connected()).await;
+    let disconnected = client.safe_for();
+    assert!(
+        !disconnected.is_zero() && disconnected <= connected,
+        "{disconnected:?}"
+    );
     assert_eq!(client.healthy_for(), Duration::ZERO);
     // Closed, and nobody there to confirm it.
     let closing = client.clone();
     let closing = tokio::spawn(async move { closing.close().await });
-    until(&client, |state| *state == SessionState::Closed).await;
+    wait_for_state(&client, |state| *state == SessionState::Closed).await;
     assert!(!closing.is_finished());
     assert_eq!(client.safe_for(), Duration::ZERO);
     fake.set_accepting(true);
@@ -330,7 +334,7 @@ async fn fs_k3_a_session_is_safe_for_a_while_without_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_option_is_refused() {
+async fn invalid_connect_string_or_session_timeout_is_rejected() {
     assert!(Client::connect("").await.is_err());
     let builder = Client::builder("a")
         .unwrap()
@@ -339,16 +343,16 @@ async fn what_is_no_option_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_of_the_users_own_carries_a_session() {
+async fn session_works_over_custom_stream() {
     let fake = FakeServer::start().await;
     let server = fake.clone();
     let client = Client::builder("in-process:7/app")
         .unwrap()
         .connector(move |host| {
             assert_eq!(host.to_string(), "in-process:7");
-            let (ours, theirs) = tokio::io::duplex(64);
-            tokio::spawn(server.clone().serve(theirs));
-            std::future::ready(Ok(ours))
+            let (client_end, server_end) = tokio::io::duplex(64);
+            tokio::spawn(server.clone().serve(server_end));
+            std::future::ready(Ok(client_end))
         })
         .connect()
         .await
@@ -369,7 +373,7 @@ async fn a_stream_of_the_users_own_carries_a_session() {
 }
 
 #[tokio::test]
-async fn fs_c14_a_hostile_server_costs_a_connection() {
+async fn fs_c14_client_skips_server_that_sends_garbage() {
     let fake = FakeServer::start().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hostile: [&'static [u8]; 5] = [
@@ -381,11 +385,11 @@ async fn fs_c14_a_hostile_server_costs_a_connection() {
     ];
     let bad = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        for answer in hostile.iter().cycle() {
+        for reply in hostile.iter().cycle() {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut request = [0; 49];
             let _ = socket.read_exact(&mut request).await;
-            let _ = socket.write_all(answer).await;
+            let _ = socket.write_all(reply).await;
         }
     });
     let client = Client::builder(format!("{bad},{}", fake.addr)).unwrap();
@@ -397,9 +401,9 @@ async fn fs_c14_a_hostile_server_costs_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_go_out_on_every_connection_and_are_not_shown() {
+async fn credentials_are_resent_on_reconnect_and_redacted_in_debug() {
     let fake = FakeServer::start().await;
-    let builder = through(fake.proxy()).auth("digest", "bob:hunter2");
+    let builder = builder_via(fake.proxy()).auth("digest", "bob:hunter2");
     assert!(!format!("{builder:?}").contains("hunter2"));
     let client = builder.connect().await.unwrap();
     client.add_auth("digest", "eve:hunter3").await.unwrap();
@@ -407,16 +411,16 @@ async fn credentials_go_out_on_every_connection_and_are_not_shown() {
     fake.disconnect_all();
     while client.exists("/").await.is_err() {}
     assert_eq!(fake.request_count(OpCode::AUTH), 4);
-    let shown = format!("{client:?}");
-    assert!(!shown.contains("hunter"), "{shown}");
+    let debug = format!("{client:?}");
+    assert!(!debug.contains("hunter"), "{debug}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c15_to_connect_with_refused_credentials_fails() {
+async fn fs_c15_connect_fails_when_credentials_are_rejected() {
     let fake = FakeServer::start().await;
     fake.set_rejected(Some((OpCode::AUTH, zk_client::ErrorCode::AUTH_FAILED)));
     for _ in 0..20 {
-        let builder = through(fake.proxy());
+        let builder = builder_via(fake.proxy());
         let error = builder.auth("digest", "a:b").connect().await.unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
     }

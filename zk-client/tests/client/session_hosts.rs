@@ -8,7 +8,7 @@ use zk_client::{Client, Host};
 
 /// The timer of a runtime may be late by a millisecond. What is due by then comes out with the list, and is about the old one.
 #[tokio::test(start_paused = true)]
-async fn a_list_that_comes_when_the_next_host_is_due_has_the_next_host() {
+async fn host_update_racing_with_overdue_attempt_uses_new_list() {
     let old: Vec<_> = (1..=10).map(|number| format!("old{number}")).collect();
     for seed in 0..10 {
         let tried = Arc::new(Mutex::new(Vec::new()));

@@ -7,7 +7,7 @@ use testkit::log::{Level, LogCapture};
 use zk_client::{Client, ErrorCode, ErrorKind, OpCode, zpath};
 
 #[tokio::test(start_paused = true)]
-async fn the_log_names_the_hosts_long_before_the_client_gives_up() {
+async fn unreachable_hosts_are_logged_before_connection_timeout() {
     let (log, _guard) = LogCapture::start(Level::INFO);
     let client = Client::builder("zk1:2181,zk2:2181")
         .unwrap()
@@ -16,28 +16,28 @@ async fn the_log_names_the_hosts_long_before_the_client_gives_up() {
         })
         .start()
         .unwrap();
-    let begin = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let read = client.exists("/");
-    let told = async {
+    let wait_for_warning = async {
         while !log.text().contains("no server can be reached") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        begin.elapsed()
+        start.elapsed()
     };
-    let (read, told) = tokio::join!(read.send(), told);
+    let (read, warned_after) = tokio::join!(read.send(), wait_for_warning);
     assert!(matches!(
         read.unwrap_err().kind(),
         ErrorKind::Unreachable(_)
     ));
-    assert!(told < Duration::from_secs(1) && begin.elapsed() >= Duration::from_secs(15));
+    assert!(warned_after < Duration::from_secs(1) && start.elapsed() >= Duration::from_secs(15));
     let text = log.text();
-    let told = text
+    let warning = text
         .lines()
         .find(|line| line.contains("no server"))
         .unwrap();
     assert!(
-        told.contains("WARN") && told.contains("zk1:2181") && told.contains("zk2:2181"),
-        "{told}"
+        warning.contains("WARN") && warning.contains("zk1:2181") && warning.contains("zk2:2181"),
+        "{warning}"
     );
     let lines = text
         .lines()
@@ -46,7 +46,7 @@ async fn the_log_names_the_hosts_long_before_the_client_gives_up() {
 }
 
 #[tokio::test]
-async fn fs_c15_requests_can_be_followed_and_secrets_are_not_shown() {
+async fn fs_c15_logs_trace_requests_without_secrets() {
     let (log, _guard) = LogCapture::start(Level::TRACE);
     let fake = FakeServer::start().await;
     let client = Client::builder(fake.addr.to_string())
@@ -73,21 +73,21 @@ async fn fs_c15_requests_can_be_followed_and_secrets_are_not_shown() {
         .await;
     client.close().await.unwrap();
     let text = || log.text();
-    let left = "a background delete ends with its client";
-    fake.wait_until("the worker's end", |_| text().contains(left))
+    let abandoned = "a background delete ends with its client";
+    fake.wait_until("the worker's end", |_| text().contains(abandoned))
         .await;
     let text = text();
     let created = text
         .lines()
         .find(|line| line.contains("zk_request") && line.contains("CREATE2"))
         .unwrap_or_else(|| panic!("{text}"));
-    for part in [
+    for field in [
         "path=\"/followed\"",
         &format!("session={session:?}"),
         "xid=",
         "zxid=",
     ] {
-        assert!(created.contains(part), "{part} in {created}");
+        assert!(created.contains(field), "{field} in {created}");
     }
     assert!(
         text.contains("Suspended") && text.contains("connection lost"),

@@ -6,9 +6,9 @@ use testkit::cancel::drop_after;
 use testkit::fake::FakeServer;
 use zk_client::{CreateMode, ErrorKind, OpCode, SessionState};
 
-use crate::support::through;
+use crate::support::builder_via;
 
-const TIMEOUT: Duration = Duration::from_secs(3);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Advances the paused clock without letting any other task run, as SIGSTOP would.
 async fn stall(pause: Duration) {
@@ -17,9 +17,9 @@ async fn stall(pause: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
+async fn fs_k3_long_pause_reports_session_loss_before_any_new_reply() {
     let fake = FakeServer::start().await;
-    let builder = through(fake.proxy()).session_timeout(TIMEOUT);
+    let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();
     client
         .create("/lock", "")
@@ -34,7 +34,7 @@ async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
     while fake.request_count(OpCode::GET_DATA) == 0 {
         tokio::task::yield_now().await;
     }
-    stall(TIMEOUT * 2).await;
+    stall(SESSION_TIMEOUT * 2).await;
     // Before the session's task has had a chance to run.
     assert_eq!(client.state(), SessionState::Lost { session });
     // What was answered before the pause may come out; what came in meanwhile may not.
@@ -50,15 +50,18 @@ async fn fs_k3_after_a_long_pause_user_code_learns_of_the_loss_first() {
 
 /// A pause that a session may survive or not: nothing is lost by the client's clock, and nothing can be relied on.
 #[tokio::test(start_paused = true)]
-async fn fs_k3_after_a_shorter_pause_the_session_is_in_doubt_until_a_server_is_heard() {
+async fn fs_k3_short_pause_leaves_session_unhealthy_until_next_reply() {
     let fake = FakeServer::start().await;
-    let builder = through(fake.proxy()).session_timeout(TIMEOUT);
+    let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();
     client.exists("/").await.unwrap();
     let session = client.session_id();
-    let left = client.healthy_for();
-    assert!(!left.is_zero() && left <= TIMEOUT * 2 / 3, "{left:?}");
-    stall(TIMEOUT * 3 / 4).await;
+    let healthy_for = client.healthy_for();
+    assert!(
+        !healthy_for.is_zero() && healthy_for <= SESSION_TIMEOUT * 2 / 3,
+        "{healthy_for:?}"
+    );
+    stall(SESSION_TIMEOUT * 3 / 4).await;
     // Before the session's task has had a chance to run.
     assert_eq!(client.healthy_for(), Duration::ZERO);
     assert!(client.state().is_connected(), "not over by any clock");

@@ -19,14 +19,14 @@ use zk_client::{
 };
 
 /// A server on a runtime of its own, which goes on.
-fn server() -> (Runtime, FakeServer) {
-    let servers = Builder::new_multi_thread()
+fn start_server() -> (Runtime, FakeServer) {
+    let server_runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let fake = servers.block_on(FakeServer::start());
-    (servers, fake)
+    let fake = server_runtime.block_on(FakeServer::start());
+    (server_runtime, fake)
 }
 
 fn runtimes() -> [Runtime; 2] {
@@ -41,29 +41,29 @@ fn runtimes() -> [Runtime; 2] {
 }
 
 #[test]
-fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
-    let (servers, fake) = server();
+fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
+    let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let before = fake.requests().len();
         let hosts = fake.addr.to_string();
         let client = runtime.block_on(async {
             let client = Client::connect(hosts).await.unwrap();
-            let mine = client.create("/mine", "").mode(CreateMode::Ephemeral);
-            mine.await.unwrap();
+            let create_ephemeral = client.create("/mine", "").mode(CreateMode::Ephemeral);
+            create_ephemeral.await.unwrap();
             client
         });
         // Asked from elsewhere, and still on their way when the runtime ends.
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for name in ["/a", "/b"] {
             let mut create = Box::pin(client.create(name, "").mode(CreateMode::Ephemeral).send());
             let polled = create
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()));
             assert!(polled.is_pending());
-            asked.push(create);
+            pending.push(create);
         }
         drop(runtime);
-        servers.block_on(fake.wait_until("the goodbye", |fake| {
+        server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
             fake.requests().len() == before + 4 && fake.children("/").is_empty()
         }));
         let log = fake.requests().split_off(before);
@@ -78,8 +78,8 @@ fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
             ]
         );
         // They end too, and nobody claims to know how; a runtime with threads may have been faster than its end.
-        for create in asked {
-            if let Err(error) = servers.block_on(create) {
+        for create in pending {
+            if let Err(error) = server_runtime.block_on(create) {
                 assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
                 assert_eq!(error.outcome(), Outcome::Unknown);
             }
@@ -90,27 +90,29 @@ fn fs_c16_a_goodbye_goes_behind_all_that_was_submitted() {
 /// As a `main` does that computes for long on its only thread, and returns.
 /// A client in a `static`, shared by tests that have a runtime each: the most common way to lose a client.
 #[test]
-fn who_asks_a_client_whose_runtime_has_ended_is_told_so() {
-    let (servers, fake) = server();
+fn call_after_runtime_shutdown_fails_with_explanation() {
+    let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let client = runtime.block_on(async { Client::connect(fake.addr.to_string()).await });
         let client = client.unwrap();
         drop(runtime);
-        let error = servers.block_on(client.get_data("/").send()).unwrap_err();
+        let error = server_runtime
+            .block_on(client.get_data("/").send())
+            .unwrap_err();
         assert_eq!(
             error.to_string(),
             "get_data \"/\": the client is closed: the runtime on which it was started has ended, as each #[tokio::test] has \
              one of its own; start a client on the runtime that uses it"
         );
-        let error = servers.block_on(client.add_auth("digest", "a:b"));
+        let error = server_runtime.block_on(client.add_auth("digest", "a:b"));
         assert!(error.unwrap_err().to_string().contains("has ended"));
     }
 }
 
 #[test]
-fn fs_c16_a_runtime_that_stood_still_says_goodbye_too() {
-    let (servers, fake) = server();
-    let (runtime, client) = abandoned(fake.addr, |builder| {
+fn fs_c16_stalled_runtime_still_closes_session_on_shutdown() {
+    let (server_runtime, fake) = start_server();
+    let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.session_timeout(Duration::from_secs(3))
     });
     // The connection counts as dead from then on, and is not.
@@ -118,22 +120,22 @@ fn fs_c16_a_runtime_that_stood_still_says_goodbye_too() {
         std::thread::park_timeout(client.healthy_for());
     }
     drop(runtime);
-    servers.block_on(fake.wait_until("the goodbye", |fake| {
+    server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
         fake.request_count(OpCode::CLOSE_SESSION) == 1
     }));
 }
 
 #[test]
-fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
-    let (servers, fake) = server();
+fn fs_c16_runtime_shutdown_notifies_all_waiters() {
+    let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let hosts = fake.addr.to_string();
-        let (client, mut events, once, mut stream) = runtime.block_on(async {
+        let (client, mut events, one_shot, mut stream) = runtime.block_on(async {
             let client = Client::connect(hosts).await.unwrap();
             let events = client.state_changes();
-            let (_, once) = client.exists("/x").watch().await.unwrap();
+            let (_, one_shot) = client.exists("/x").watch().await.unwrap();
             let stream = client.watch("/").await.unwrap();
-            (client, events, once, stream)
+            (client, events, one_shot, stream)
         });
         // A close that nobody can answer any more.
         fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
@@ -147,18 +149,18 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
         assert_eq!(client.healthy_for(), Duration::ZERO);
         assert_eq!(client.safe_for(), Duration::ZERO);
         assert!(client.session_credentials().is_none());
-        servers.block_on(async {
-            let mut told = Vec::new();
+        server_runtime.block_on(async {
+            let mut received = Vec::new();
             while let Some(state) = events.next().await {
-                told.push(state);
+                received.push(state);
             }
             // The connection may have been told a moment after it stood.
-            told.retain(|state| !state.is_connected());
-            assert_eq!(told, [SessionState::Closed]);
+            received.retain(|state| !state.is_connected());
+            assert_eq!(received, [SessionState::Closed]);
             let mut late = client.state_changes();
             assert_eq!(late.next().await, Some(SessionState::Closed));
             assert_eq!(late.next().await, None);
-            assert_eq!(once.await.kind, EventKind::Closed);
+            assert_eq!(one_shot.await.kind, EventKind::Closed);
             assert_eq!(stream.next().await.unwrap().kind, EventKind::Closed);
             assert_eq!(stream.next().await, None);
             let error = client.exists("/").await.unwrap_err();
@@ -178,12 +180,12 @@ fn fs_c16_everybody_is_told_that_the_runtime_is_gone() {
 }
 
 /// A user's stream that passes bytes on, or cannot bear the end of its runtime.
-struct Custom {
+struct CustomStream {
     inner: DuplexStream,
-    fragile: bool,
+    panic_on_close: bool,
 }
 
-impl AsyncRead for Custom {
+impl AsyncRead for CustomStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -193,14 +195,14 @@ impl AsyncRead for Custom {
     }
 }
 
-impl AsyncWrite for Custom {
+impl AsyncWrite for CustomStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let closing = bytes.ends_with(&OpCode::CLOSE_SESSION.0.to_be_bytes());
-        assert!(!self.fragile || !closing, "a stream that panics");
+        assert!(!self.panic_on_close || !closing, "a stream that panics");
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -213,46 +215,55 @@ impl AsyncWrite for Custom {
     }
 }
 
-fn custom(servers: &Runtime, fake: &FakeServer, fragile: bool) -> ClientBuilder {
-    let (servers, fake) = (servers.handle().clone(), fake.clone());
+fn custom_stream_builder(
+    server_runtime: &Runtime,
+    fake: &FakeServer,
+    panic_on_close: bool,
+) -> ClientBuilder {
+    let (server_runtime, fake) = (server_runtime.handle().clone(), fake.clone());
     Client::builder("custom").unwrap().connector(move |_| {
-        let (inner, theirs) = tokio::io::duplex(4096);
-        servers.spawn(fake.clone().serve(theirs));
-        std::future::ready(Ok(Custom { inner, fragile }))
+        let (inner, server_end) = tokio::io::duplex(4096);
+        server_runtime.spawn(fake.clone().serve(server_end));
+        std::future::ready(Ok(CustomStream {
+            inner,
+            panic_on_close,
+        }))
     })
 }
 
 #[test]
-fn fs_c16_a_stream_of_the_users_own_carries_the_goodbye_and_may_fail_to() {
-    let (servers, fake) = server();
+fn fs_c16_shutdown_closes_session_over_custom_stream_and_survives_panic() {
+    let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
-        let client = runtime.block_on(custom(&servers, &fake, false).connect());
+        let client =
+            runtime.block_on(custom_stream_builder(&server_runtime, &fake, false).connect());
         let before = fake.request_count(OpCode::CLOSE_SESSION);
         drop(runtime);
-        servers.block_on(fake.wait_until("the goodbye", |fake| {
+        server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
             fake.request_count(OpCode::CLOSE_SESSION) == before + 1
         }));
         drop(client);
     }
     for runtime in runtimes() {
-        let client = runtime.block_on(custom(&servers, &fake, true).connect());
+        let client =
+            runtime.block_on(custom_stream_builder(&server_runtime, &fake, true).connect());
         // Even while another panic ends the runtime: two at once would end the process.
-        let ended = std::thread::spawn(move || {
-            let _ends_first = runtime;
+        let thread = std::thread::spawn(move || {
+            let _dropped_while_unwinding = runtime;
             panic!("the main task failed");
         });
-        ended.join().unwrap_err();
+        thread.join().unwrap_err();
         assert_eq!(client.unwrap().state(), SessionState::Closed);
     }
 }
 
 /// Connects a client on a runtime that only runs inside `block_on`.
-fn abandoned(
-    server: SocketAddr,
+fn connect_on_idle_runtime(
+    addr: SocketAddr,
     options: impl FnOnce(ClientBuilder) -> ClientBuilder,
 ) -> (Runtime, Client) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let builder = Client::builder(server.to_string()).unwrap();
+    let builder = Client::builder(addr.to_string()).unwrap();
     let client = runtime.block_on(async {
         // Unlike `connect`, this does not race the short timeouts that the tests set.
         let client = options(builder).start().unwrap();
@@ -266,7 +277,7 @@ fn abandoned(
 }
 
 /// Drives a future without any runtime.
-fn plain<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
         fn wake(self: std::sync::Arc<Self>) {
@@ -284,7 +295,7 @@ fn plain<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// The error of somebody who need not wait for a runtime that stands still.
-fn stands_still(error: &zk_client::Error) -> Outcome {
+fn assert_stalled(error: &zk_client::Error) -> Outcome {
     assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
     assert!(error.is_transient());
     assert!(error.to_string().contains("has not run for 1s"), "{error}");
@@ -292,29 +303,30 @@ fn stands_still(error: &zk_client::Error) -> Outcome {
 }
 
 #[test]
-fn calls_do_not_wait_for_ever_for_a_runtime_that_nobody_drives() {
-    let (servers, fake) = server();
-    let patience = Duration::from_millis(700);
-    let (runtime, client) = abandoned(fake.addr, |builder| builder.connection_timeout(patience));
+fn calls_time_out_when_runtime_is_not_driven() {
+    let (server_runtime, fake) = start_server();
+    let timeout = Duration::from_millis(700);
+    let (runtime, client) =
+        connect_on_idle_runtime(fake.addr, |builder| builder.connection_timeout(timeout));
     let before = fake.requests();
     // From another runtime, and from none.
-    let (created, added) = servers.block_on(async {
+    let (created, added) = server_runtime.block_on(async {
         tokio::join!(
             client.create("/a", "").send(),
             client.add_auth("digest", "a:b")
         )
     });
-    assert_eq!(stands_still(&created.unwrap_err()), Outcome::NotDone);
-    assert_eq!(stands_still(&added.unwrap_err()), Outcome::NotDone);
-    let error = plain(client.create("/b", "").send()).unwrap_err();
-    assert_eq!(stands_still(&error), Outcome::NotDone);
+    assert_eq!(assert_stalled(&created.unwrap_err()), Outcome::NotDone);
+    assert_eq!(assert_stalled(&added.unwrap_err()), Outcome::NotDone);
+    let error = block_on(client.create("/b", "").send()).unwrap_err();
+    assert_eq!(assert_stalled(&error), Outcome::NotDone);
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/b")));
     // Driven again it works as before, and does nothing of what it was said not to have done.
     runtime.block_on(client.create("/c", "").send()).unwrap();
     assert_eq!(fake.children("/"), ["c"]);
     assert_eq!(fake.requests().len(), before.len() + 1);
     // A close is not waited for either, and comes about all the same when the runtime goes on.
-    let error = plain(client.close()).unwrap_err();
+    let error = block_on(client.close()).unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     runtime.block_on(fake.wait_until("closed", |fake| {
         fake.request_count(OpCode::CLOSE_SESSION) == 1
@@ -323,11 +335,11 @@ fn calls_do_not_wait_for_ever_for_a_runtime_that_nobody_drives() {
 }
 
 #[test]
-fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
-    let (servers, fake) = server();
+fn in_flight_request_times_out_when_runtime_is_not_driven() {
+    let (server_runtime, fake) = start_server();
     // The task must run every third of a second to keep this session.
     let timeout = Duration::from_secs(1);
-    let (runtime, client) = abandoned(fake.addr, |builder| {
+    let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.connection_timeout(timeout).session_timeout(timeout)
     });
     fake.inject_fault(OpCode::CREATE2, Fault::NoReply);
@@ -338,24 +350,24 @@ fn an_answer_that_nobody_can_take_in_is_not_waited_for() {
     });
     runtime.block_on(sent);
     runtime.block_on(fake.wait_until("sent", |fake| fake.request_count(OpCode::CREATE2) == 1));
-    let error = servers.block_on(create).unwrap_err();
-    assert_eq!(stands_still(&error), Outcome::Unknown);
+    let error = server_runtime.block_on(create).unwrap_err();
+    assert_eq!(assert_stalled(&error), Outcome::Unknown);
     runtime.block_on(async { while client.create("/a", "").await.is_err() {} });
 }
 
 #[test]
-fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over() {
-    let (servers, fake) = server();
-    let proxy = servers.block_on(Proxy::start(fake.addr)).unwrap();
-    let (runtime, client) = abandoned(proxy.addr(), |builder| builder);
+fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
+    let (server_runtime, fake) = start_server();
+    let proxy = server_runtime.block_on(Proxy::start(fake.addr)).unwrap();
+    let (runtime, client) = connect_on_idle_runtime(proxy.addr(), |builder| builder);
     let session = client.session_id();
     let lost = SessionState::Lost { session };
     let mut events = client.state_changes();
     assert!(runtime.block_on(events.next()).unwrap().is_connected());
-    let (once, mut stream) = runtime.block_on(async {
-        let (_, once) = client.exists("/x").watch().await.unwrap();
+    let (one_shot, mut stream) = runtime.block_on(async {
+        let (_, one_shot) = client.exists("/x").watch().await.unwrap();
         let stream = client.watch("/").await.unwrap();
-        (once, stream)
+        (one_shot, stream)
     });
     // Shorten the session only now, so that it cannot expire during the setup.
     proxy.override_session_timeout(Duration::from_millis(600));
@@ -363,10 +375,10 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
     let resumed = runtime.block_on(with_timeout(events.wait_for(|state| state.is_connected())));
     assert_eq!(resumed.unwrap().session_id(), Some(session));
     proxy.override_session_timeout(WAIT_TIMEOUT);
-    servers.block_on(async {
-        let ends = [once.await, stream.next().await.unwrap()];
-        for end in ends {
-            assert_eq!(end.kind, EventKind::Closed);
+    server_runtime.block_on(async {
+        let last_events = [one_shot.await, stream.next().await.unwrap()];
+        for event in last_events {
+            assert_eq!(event.kind, EventKind::Closed);
         }
         assert_eq!(stream.next().await, None);
         assert_eq!(events.next().await, Some(lost));
@@ -374,8 +386,8 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
     assert_eq!(client.state(), lost);
     assert_eq!(client.session_id(), session);
     assert_eq!(client.session_credentials(), None);
-    let why = client.loss_reason(session).unwrap();
-    assert!(why.contains("could not run for"), "{why}");
+    let reason = client.loss_reason(session).unwrap();
+    assert!(reason.contains("could not run for"), "{reason}");
     assert_eq!(
         (client.healthy_for(), client.safe_for()),
         (Duration::ZERO, Duration::ZERO)
@@ -392,9 +404,9 @@ fn fs_k3_a_session_that_ends_while_its_runtime_stands_still_is_told_to_be_over()
 }
 
 #[test]
-fn a_read_is_not_repeated_for_ever_on_a_runtime_that_nobody_drives() {
-    let (servers, fake) = server();
-    let (runtime, client) = abandoned(fake.addr, |builder| {
+fn read_stops_retrying_when_runtime_is_not_driven() {
+    let (server_runtime, fake) = start_server();
+    let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.connection_timeout(Duration::from_secs(1))
     });
     fake.inject_fault(OpCode::EXISTS, Fault::DisconnectBefore);
@@ -406,6 +418,6 @@ fn a_read_is_not_repeated_for_ever_on_a_runtime_that_nobody_drives() {
         states.wait_for(|state| !state.is_connected()).await;
     });
     // The connection is lost, and the read waits for its next attempt, which the runtime would have to begin.
-    let error = servers.block_on(with_timeout(read)).unwrap_err();
+    let error = server_runtime.block_on(with_timeout(read)).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
 }

@@ -11,62 +11,68 @@ use zk_client::retry::{Retry, RetryForever, RetryNTimes};
 use zk_client::{Client, Error, ErrorKind, OpCode, Outcome, SessionState};
 
 /// Short, for tests that wait for it in earnest.
-const PATIENCE: Duration = Duration::from_millis(400);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// What the builder promises.
-const DEFAULT: Duration = Duration::from_secs(15);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What the error says was tried.
-fn tried(error: &Error) -> &str {
+fn unreachable_reason(error: &Error) -> &str {
     assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     assert!(error.is_transient(), "{error}");
     match error.kind() {
-        ErrorKind::Unreachable(tried) => tried,
+        ErrorKind::Unreachable(reason) => reason,
         _ => panic!("{error}"),
     }
 }
 
-/// `connect` and a request both give up in time, and say `what` of `host`.
-async fn both_give_up(host: &str, what: &str) {
-    let builder = || Client::builder(host).unwrap().connection_timeout(PATIENCE);
+/// `connect` and a request both give up in time, and say `cause` of `host`.
+async fn assert_unreachable(host: &str, cause: &str) {
+    let builder = || {
+        Client::builder(host)
+            .unwrap()
+            .connection_timeout(SHORT_TIMEOUT)
+    };
     let start = Instant::now();
     let error = builder().connect().await.unwrap_err();
-    let told = format!("no server within 400ms: {host}: ");
+    let prefix = format!("no server within 400ms: {host}: ");
     assert!(
-        tried(&error).starts_with(&told) && tried(&error).contains(what),
+        unreachable_reason(&error).starts_with(&prefix)
+            && unreachable_reason(&error).contains(cause),
         "{error}"
     );
     assert_eq!(error.op(), OpCode::CREATE_SESSION);
     let client = builder().start().unwrap();
     let error = client.create("/a", "").send().await.unwrap_err();
     assert!(
-        tried(&error).starts_with(&told) && tried(&error).contains(what),
+        unreachable_reason(&error).starts_with(&prefix)
+            && unreachable_reason(&error).contains(cause),
         "{error}"
     );
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
-    let took = start.elapsed();
-    assert!(took >= 2 * PATIENCE, "{took:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed >= 2 * SHORT_TIMEOUT, "{elapsed:?}");
     // Nor does the next one wait for ever.
     let error = client.exists("/").await.unwrap_err();
-    tried(&error);
+    unreachable_reason(&error);
 }
 
 #[tokio::test]
-async fn fs_c13_a_port_that_nobody_listens_on() {
+async fn fs_c13_closed_port_is_reported_as_unreachable() {
     // Taken, so that no other server is given it.
-    let taken = tokio::net::TcpSocket::new_v4().unwrap();
-    taken.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let address = taken.local_addr().unwrap();
-    both_give_up(&address.to_string(), "refused").await;
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = reserved.local_addr().unwrap();
+    assert_unreachable(&address.to_string(), "refused").await;
 }
 
 #[tokio::test]
-async fn fs_c13_a_name_that_does_not_exist() {
+async fn fs_c13_unresolvable_name_is_reported_as_unreachable() {
     // What the resolver says differs from machine to machine; that it is told does not.
-    both_give_up("name.invalid:2181", "").await;
+    assert_unreachable("name.invalid:2181", "").await;
 }
 
 #[tokio::test]
-async fn fs_c5_a_host_that_drops_packets() {
+async fn fs_c5_host_that_drops_packets_is_reported_as_unreachable() {
     // A full backlog: the kernel ignores who comes then, as a firewall does.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -81,84 +87,85 @@ async fn fs_c5_a_host_that_drops_packets() {
         }
         assert!(waiting.len() < 100, "the backlog is never full");
     }
-    both_give_up(&address.to_string(), "no answer yet").await;
+    assert_unreachable(&address.to_string(), "no answer yet").await;
 }
 
 #[tokio::test]
-async fn fs_c5_a_server_that_says_nothing() {
+async fn fs_c5_silent_server_is_reported_as_unreachable() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = silent.local_addr().unwrap().to_string();
     let builder = Client::builder(&host)
         .unwrap()
         .session_timeout(Duration::from_millis(100))
-        .connection_timeout(PATIENCE);
+        .connection_timeout(SHORT_TIMEOUT);
     let error = builder.connect().await.unwrap_err();
-    let tried = tried(&error);
+    let reason = unreachable_reason(&error);
     assert!(
-        tried.ends_with("connected, but no handshake in time") || tried.ends_with("no answer yet"),
+        reason.ends_with("connected, but no handshake in time")
+            || reason.ends_with("no answer yet"),
         "{error}"
     );
 }
 
-/// A client on a stopped clock, with a connector that `open`s; it takes a session only if the other end is served.
+/// A client on a stopped clock, with a connector that `accept`s; it takes a session only if the other end is served.
 fn in_memory(
-    open: impl Fn(DuplexStream) -> std::io::Result<()> + Send + Sync + 'static,
+    accept: impl Fn(DuplexStream) -> std::io::Result<()> + Send + Sync + 'static,
 ) -> zk_client::ClientBuilder {
     Client::builder("in-memory").unwrap().connector(move |_| {
-        let (ours, theirs) = tokio::io::duplex(64 * 1024);
-        std::future::ready(open(theirs).map(|()| ours))
+        let (client_end, server_end) = tokio::io::duplex(64 * 1024);
+        std::future::ready(accept(server_end).map(|()| client_end))
     })
 }
 
 #[tokio::test(start_paused = true)]
-async fn by_default_a_request_waits_for_fifteen_seconds() {
+async fn connection_timeout_defaults_to_15_seconds() {
     // The other ends are kept: a blackhole.
-    let ends = std::sync::Mutex::new(Vec::new());
-    let builder = in_memory(move |end| {
-        ends.lock().unwrap().push(end);
+    let server_ends = std::sync::Mutex::new(Vec::new());
+    let builder = in_memory(move |stream| {
+        server_ends.lock().unwrap().push(stream);
         Ok(())
     });
     let client = builder.start().unwrap();
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
-    assert_eq!(start.elapsed(), DEFAULT);
+    assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     assert_eq!(
-        tried(&error),
+        unreachable_reason(&error),
         "no server within 15s: in-memory:2181: connected, but no handshake in time"
     );
     let start = Instant::now();
     let error = client.add_auth("digest", "a:b").await.unwrap_err();
-    assert_eq!(start.elapsed(), DEFAULT);
+    assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     assert!(
-        tried(&error).contains("connected, but no handshake in time")
-            || tried(&error).contains("no answer yet")
+        unreachable_reason(&error).contains("connected, but no handshake in time")
+            || unreachable_reason(&error).contains("no answer yet")
     );
     // With a policy every attempt waits, and a deadline bounds them all.
     let start = Instant::now();
     let second = Duration::from_secs(1);
-    let patient = client.with_retry(Retry::new(RetryNTimes::new(2, second)));
-    tried(&patient.exists("/").await.unwrap_err());
-    assert_eq!(start.elapsed(), 3 * DEFAULT + 2 * second);
+    let retrying = client.with_retry(Retry::new(RetryNTimes::new(2, second)));
+    unreachable_reason(&retrying.exists("/").await.unwrap_err());
+    assert_eq!(start.elapsed(), 3 * DEFAULT_TIMEOUT + 2 * second);
     let start = Instant::now();
-    let bounded = Retry::new(RetryForever::new(second)).deadline(DEFAULT * 2);
+    let bounded = Retry::new(RetryForever::new(second)).deadline(DEFAULT_TIMEOUT * 2);
     let error = client.with_retry(bounded).exists("/").await.unwrap_err();
     assert!(
         matches!(error.kind(), ErrorKind::DeadlineExceeded),
         "{error}"
     );
-    assert_eq!(start.elapsed(), DEFAULT * 2);
+    assert_eq!(start.elapsed(), DEFAULT_TIMEOUT * 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
+async fn queued_requests_all_fail_after_one_connection_timeout() {
     let fake = FakeServer::start().await;
     let up = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let (server, is_up) = (fake.clone(), up.clone());
-    let builder = in_memory(move |end| {
+    let builder = in_memory(move |stream| {
         if !is_up.load(std::sync::atomic::Ordering::SeqCst) {
             return Err(std::io::Error::other("pulled out"));
         }
-        tokio::spawn(server.clone().serve(end));
+        tokio::spawn(server.clone().serve(stream));
         Ok(())
     });
     let client = builder
@@ -169,7 +176,7 @@ async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
     let session = client.session_id();
     up.store(false, std::sync::atomic::Ordering::SeqCst);
     fake.disconnect_all();
-    crate::support::disconnected(&client).await;
+    crate::support::wait_disconnected(&client).await;
     // More than the session's task and its lane hold.
     let start = Instant::now();
     let requests: Vec<_> = (0..8_000)
@@ -181,11 +188,11 @@ async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
     for request in requests {
         let error = request.await.unwrap().unwrap_err();
         assert_eq!(
-            tried(&error),
+            unreachable_reason(&error),
             "no server within 15s: in-memory:2181: pulled out"
         );
     }
-    assert_eq!(start.elapsed(), DEFAULT);
+    assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     // None of them happens later; what is asked for now does.
     up.store(true, std::sync::atomic::Ordering::SeqCst);
     client.create("/now", "").await.unwrap();
@@ -195,13 +202,13 @@ async fn a_backlog_of_requests_waits_no_longer_than_the_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c6_requests_wait_through_the_end_of_a_session() {
+async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
     let fake = FakeServer::start().await;
     let served = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let (server, is_served) = (fake.clone(), served.clone());
-    let builder = in_memory(move |end| {
+    let builder = in_memory(move |stream| {
         if is_served.load(std::sync::atomic::Ordering::SeqCst) {
-            tokio::spawn(server.clone().serve(end));
+            tokio::spawn(server.clone().serve(stream));
         }
         Ok(())
     });
@@ -209,14 +216,14 @@ async fn fs_c6_requests_wait_through_the_end_of_a_session() {
     let client = builder.session_timeout(timeout).connect().await.unwrap();
     served.store(false, std::sync::atomic::Ordering::SeqCst);
     fake.disconnect_all();
-    crate::support::disconnected(&client).await;
+    crate::support::wait_disconnected(&client).await;
     // The session ends first. That no server was reached is what the caller is told.
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
-    assert_eq!(start.elapsed(), DEFAULT);
+    assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     assert!(matches!(client.state(), SessionState::Lost { .. }));
     assert!(
-        tried(&error).contains("the server closed the connection"),
+        unreachable_reason(&error).contains("the server closed the connection"),
         "{error}"
     );
     served.store(true, std::sync::atomic::Ordering::SeqCst);

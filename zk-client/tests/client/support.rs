@@ -8,7 +8,7 @@ use zk_client::retry::{BoundedExponentialBackoff, Retry};
 use zk_client::{Client, ClientBuilder};
 
 /// Returns a builder for a client behind an in-memory proxy, which works on the paused clock.
-pub(crate) fn through(proxy: Proxy) -> ClientBuilder {
+pub(crate) fn builder_via(proxy: Proxy) -> ClientBuilder {
     let builder = Client::builder("in-memory").unwrap().seed(testkit::seed());
     builder.connector(move |_| {
         let proxy = proxy.clone();
@@ -18,11 +18,11 @@ pub(crate) fn through(proxy: Proxy) -> ClientBuilder {
 
 /// Connects a client in memory.
 pub(crate) async fn connect(fake: &FakeServer) -> Client {
-    through(fake.proxy()).connect().await.unwrap()
+    builder_via(fake.proxy()).connect().await.unwrap()
 }
 
 /// A view that repeats what may be repeated, patiently.
-pub(crate) async fn retrying(fake: &FakeServer) -> Client {
+pub(crate) async fn connect_retrying(fake: &FakeServer) -> Client {
     let policy =
         BoundedExponentialBackoff::new(Duration::from_millis(1), Duration::from_millis(50), 100);
     connect(fake)
@@ -31,7 +31,7 @@ pub(crate) async fn retrying(fake: &FakeServer) -> Client {
 }
 
 /// Waits until the client is without a connection.
-pub(crate) async fn disconnected(client: &Client) {
+pub(crate) async fn wait_disconnected(client: &Client) {
     let mut states = client.state_changes();
     let lost = states.wait_for(|state| !state.is_connected()).await;
     lost.expect("the client has not ended");

@@ -7,24 +7,24 @@ mod entry_points;
 use std::path::Path;
 
 /// Each input of an entry point's corpus. The folder must not be empty: a corpus that is gone must not pass for clean.
-fn corpus(entry: &str) -> Vec<(String, Vec<u8>)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+fn load_corpus(entry_point: &str) -> Vec<(String, Vec<u8>)> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz/corpus")
-        .join(entry);
-    let mut inputs: Vec<_> = std::fs::read_dir(&folder)
-        .unwrap_or_else(|error| panic!("{}: {error}", folder.display()))
+        .join(entry_point);
+    let mut inputs: Vec<_> = std::fs::read_dir(&dir)
+        .unwrap_or_else(|error| panic!("{}: {error}", dir.display()))
         .map(|file| file.unwrap().path())
         .map(|path| (path.display().to_string(), std::fs::read(&path).unwrap()))
         .collect();
     inputs.sort();
-    assert!(!inputs.is_empty(), "{} is empty", folder.display());
+    assert!(!inputs.is_empty(), "{} is empty", dir.display());
     inputs
 }
 
 #[test]
-fn the_corpus_decodes_or_is_refused() {
-    for (entry, run) in entry_points::ALL {
-        for (name, input) in corpus(entry) {
+fn corpus_inputs_decode_or_fail_cleanly() {
+    for (entry_point, run) in entry_points::ALL {
+        for (name, input) in load_corpus(entry_point) {
             println!("{name}");
             run(&input);
         }
@@ -32,9 +32,9 @@ fn the_corpus_decodes_or_is_refused() {
 }
 
 #[test]
-fn every_prefix_decodes_or_is_refused() {
-    for (entry, run) in entry_points::ALL {
-        for (name, input) in corpus(entry) {
+fn truncated_corpus_inputs_decode_or_fail_cleanly() {
+    for (entry_point, run) in entry_points::ALL {
+        for (name, input) in load_corpus(entry_point) {
             println!("{name}");
             (0..input.len()).for_each(|end| run(&input[..end]));
         }
@@ -42,17 +42,17 @@ fn every_prefix_decodes_or_is_refused() {
 }
 
 #[test]
-fn every_single_byte_corruption_decodes_or_is_refused() {
-    for (entry, run) in entry_points::ALL {
-        for (name, input) in corpus(entry) {
+fn corrupted_corpus_inputs_decode_or_fail_cleanly() {
+    for (entry_point, run) in entry_points::ALL {
+        for (name, input) in load_corpus(entry_point) {
             println!("{name}");
             let mut bytes = input.clone();
-            for at in 0..bytes.len() {
-                for flip in [1, 2, 4, 8, 16, 32, 64, 128, 255] {
-                    bytes[at] = input[at] ^ flip;
+            for offset in 0..bytes.len() {
+                for mask in [1, 2, 4, 8, 16, 32, 64, 128, 255] {
+                    bytes[offset] = input[offset] ^ mask;
                     run(&bytes);
                 }
-                bytes[at] = input[at];
+                bytes[offset] = input[offset];
             }
         }
     }

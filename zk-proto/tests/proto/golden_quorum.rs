@@ -13,7 +13,7 @@ const FRAMES: &str = include_str!("../data/golden-quorum.jsonl");
 fn unhex(text: &str) -> Bytes {
     (0..text.len())
         .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+        .map(|offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap())
         .collect()
 }
 
@@ -21,213 +21,211 @@ fn hex(number: i64) -> Value {
     format!("{number:#x}").into()
 }
 
-/// The fields of `decoded` that are compared; others describe the capture, or what other tests look at.
-fn expect(name: &str, decoded: &Value, fields: Value) {
+/// The fields of `golden` that are compared; others describe the capture, or what other tests look at.
+fn assert_fields(name: &str, golden: &Value, fields: Value) {
     let Value::Object(fields) = fields else {
         unreachable!("fields have names")
     };
-    let decoded: Map<_, _> = fields
+    let golden: Map<_, _> = fields
         .keys()
-        .map(|field| (field.clone(), decoded[field].clone()))
+        .map(|field| (field.clone(), golden[field].clone()))
         .collect();
-    assert_eq!(fields, decoded, "{name}");
+    assert_eq!(fields, golden, "{name}");
 }
 
-fn greeting(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
-    let greeting = InitialMessage::decode(&mut BytesMut::from(&frame[..]))
+fn check_initial_message(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
+    let message = InitialMessage::decode(&mut BytesMut::from(&frame[..]))
         .unwrap()
         .unwrap();
-    let protocol = match greeting.version {
+    let protocol = match message.version {
         ProtocolVersion::V1 => -65536,
         ProtocolVersion::V2 => -65535,
     };
-    let addresses = greeting.addresses.join("|");
-    expect(
+    let addresses = message.addresses.join("|");
+    assert_fields(
         name,
-        decoded,
-        json!({ "protocol": protocol, "sid": greeting.sid.0, "addr": addresses }),
+        golden,
+        json!({ "protocol": protocol, "sid": message.sid.0, "addr": addresses }),
     );
-    let mut again = BytesMut::new();
-    greeting.encode(&mut again);
-    again
+    let mut encoded = BytesMut::new();
+    message.encode(&mut encoded);
+    encoded
 }
 
-fn notification(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
+fn check_notification(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     let decoder = FrameDecoder::new(MAX_NOTIFICATION_BYTES);
-    let content = decoder
+    let payload = decoder
         .decode(&mut BytesMut::from(&frame[..]))
         .unwrap()
         .unwrap();
-    let vote = Notification::decode(&content).unwrap();
-    let state = format!("{:?}", vote.state).to_uppercase();
-    let config = vote.config.as_ref().unwrap();
+    let notification = Notification::decode(&payload).unwrap();
+    let state = format!("{:?}", notification.state).to_uppercase();
+    let config = notification.config.as_ref().unwrap();
     let config = std::str::from_utf8(config).unwrap();
-    expect(
+    assert_fields(
         name,
-        decoded,
-        json!({ "state": state, "leader": vote.vote.leader.0, "config": config }),
+        golden,
+        json!({ "state": state, "leader": notification.vote.leader.0, "config": config }),
     );
-    let mut again = BytesMut::new();
-    let mark = begin_frame(&mut again);
-    vote.encode(&mut again);
-    end_frame(&mut again, mark);
-    again
+    let mut encoded = BytesMut::new();
+    let mark = begin_frame(&mut encoded);
+    notification.encode(&mut encoded);
+    end_frame(&mut encoded, mark);
+    encoded
 }
 
 /// A transaction has the bytes that a log has.
-fn txn(name: &str, bytes: &Bytes, decoded: &Value) {
+fn check_txn(name: &str, bytes: &Bytes, golden: &Value) {
     let (header, txn, digest) = decode_txn(bytes).unwrap();
-    expect(
+    assert_fields(
         name,
-        &decoded["txn"],
+        &golden["txn"],
         json!({ "clientId": hex(header.client_id.0), "cxid": header.cxid.0, "zxid": hex(header.zxid.0) }),
     );
-    let mut again = BytesMut::new();
-    encode_txn(&header, &txn, digest, &mut again);
-    assert_eq!(again, bytes, "{name}");
+    let mut encoded = BytesMut::new();
+    encode_txn(&header, &txn, digest, &mut encoded);
+    assert_eq!(encoded, bytes, "{name}");
 }
 
-fn packet(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
+fn check_packet(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     let mut stream = BytesMut::from(&frame[..]);
     let packet = PacketDecoder::new(1 << 20)
         .decode(&mut stream)
         .unwrap()
         .unwrap();
     assert!(stream.is_empty(), "{name}");
-    expect(name, decoded, json!({ "type": packet.kind.name() }));
+    assert_fields(name, golden, json!({ "type": packet.kind.name() }));
     let message = QuorumMessage::from_packet(&packet).unwrap();
     match &message {
-        QuorumMessage::Request(request) => expect(
+        QuorumMessage::Request(request) => assert_fields(
             name,
-            decoded,
+            golden,
             json!({ "session": hex(request.session.0), "cxid": request.cxid.0 }),
         ),
         QuorumMessage::Proposal(zxid, bytes) | QuorumMessage::Inform(zxid, bytes) => {
-            expect(name, decoded, json!({ "zxid": hex(zxid.0) }));
-            txn(name, bytes, decoded);
+            assert_fields(name, golden, json!({ "zxid": hex(zxid.0) }));
+            check_txn(name, bytes, golden);
         }
         QuorumMessage::InformAndActivate(_, leader, bytes) => {
-            expect(name, decoded, json!({ "designatedLeader": leader.0 }));
-            txn(name, bytes, decoded);
+            assert_fields(name, golden, json!({ "designatedLeader": leader.0 }));
+            check_txn(name, bytes, golden);
         }
         QuorumMessage::CommitAndActivate(_, leader) => {
-            expect(name, decoded, json!({ "designatedLeader": leader.0 }));
+            assert_fields(name, golden, json!({ "designatedLeader": leader.0 }));
         }
         QuorumMessage::Ack(zxid) | QuorumMessage::Diff(zxid) | QuorumMessage::Trunc(zxid) => {
-            expect(name, decoded, json!({ "zxid": hex(zxid.0) }));
+            assert_fields(name, golden, json!({ "zxid": hex(zxid.0) }));
         }
-        QuorumMessage::FollowerInfo(_, info) | QuorumMessage::ObserverInfo(_, info) => expect(
-            name,
-            decoded,
-            json!({
-                "sid": info.id.0,
-                "protocolVersion": hex(info.protocol.into()),
-                "configVersion": hex(info.config_version.unwrap()),
-            }),
-        ),
-        QuorumMessage::LeaderInfo(_, protocol, more) => {
-            assert!(more.is_empty(), "{name}");
-            expect(
+        QuorumMessage::FollowerInfo(_, info) | QuorumMessage::ObserverInfo(_, info) => {
+            assert_fields(
                 name,
-                decoded,
+                golden,
+                json!({
+                    "sid": info.id.0,
+                    "protocolVersion": hex(info.protocol.into()),
+                    "configVersion": hex(info.config_version.unwrap()),
+                }),
+            )
+        }
+        QuorumMessage::LeaderInfo(_, protocol, extension) => {
+            assert!(extension.is_empty(), "{name}");
+            assert_fields(
+                name,
+                golden,
                 json!({ "protocolVersion": hex((*protocol).into()) }),
             );
         }
         QuorumMessage::AckEpoch(_, epoch) => {
-            expect(
-                name,
-                decoded,
-                json!({ "currentEpoch": epoch.unwrap_or(-1) }),
-            );
+            assert_fields(name, golden, json!({ "currentEpoch": epoch.unwrap_or(-1) }));
         }
         QuorumMessage::NewLeader(_, config) => {
-            expect(
+            assert_fields(
                 name,
-                decoded,
+                golden,
                 json!({ "config": std::str::from_utf8(config).unwrap() }),
             );
         }
         QuorumMessage::Revalidate(session) => {
-            expect(
+            assert_fields(
                 name,
-                decoded,
+                golden,
                 json!({ "session": hex(session.id.0), "timeout": session.timeout }),
             );
         }
         QuorumMessage::Revalidated(session, _) => {
-            expect(name, decoded, json!({ "session": hex(session.0) }));
+            assert_fields(name, golden, json!({ "session": hex(session.0) }));
         }
         QuorumMessage::Other(_) => panic!("{name} has a meaning"),
         _ => {}
     }
-    let mut again = BytesMut::new();
-    message.encode(&mut again);
-    again
+    let mut encoded = BytesMut::new();
+    message.encode(&mut encoded);
+    encoded
 }
 
 /// The image behind a `SNAP`: the records of a snapshot file, up to the node `/`.
-fn image(name: &str, frame: &Bytes, decoded: &Value) -> BytesMut {
+fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     let mut reader = Reader::new(frame, "image");
     let sessions = reader.vector("sessions", SessionEntry::decode).unwrap();
     let acls = reader.vector("acls", AclEntry::decode).unwrap();
-    let mut again = BytesMut::new();
-    put_vector(&mut again, sessions.as_deref(), |out, session| {
+    let mut encoded = BytesMut::new();
+    put_vector(&mut encoded, sessions.as_deref(), |out, session| {
         session.encode(out)
     });
-    put_vector(&mut again, acls.as_deref(), |out, acl| acl.encode(out));
+    put_vector(&mut encoded, acls.as_deref(), |out, acl| acl.encode(out));
     let mut nodes = 0;
     loop {
         let rest = reader.rest();
-        let mut next = Reader::new(&rest, "path");
-        if next.ustring("path").unwrap().as_str() == Some("/") {
+        let mut lookahead = Reader::new(&rest, "path");
+        if lookahead.ustring("path").unwrap().as_str() == Some("/") {
             break;
         }
-        NodeEntry::decode(&mut reader).unwrap().encode(&mut again);
+        NodeEntry::decode(&mut reader).unwrap().encode(&mut encoded);
         nodes += 1;
     }
     for expected in ["/", SNAPSHOT_SIGNATURE] {
         assert_eq!(reader.ustring("end").unwrap().as_str(), Some(expected));
-        put_ustring(&mut again, Some(expected));
+        put_ustring(&mut encoded, Some(expected));
     }
     assert_eq!(reader.remaining(), 0, "{name}");
-    assert_eq!(decoded["nodes"].as_object().unwrap().len(), nodes, "{name}");
-    again
+    assert_eq!(golden["nodes"].as_object().unwrap().len(), nodes, "{name}");
+    encoded
 }
 
 /// However the bytes come, what is cut out of them is the same, and packets that follow are left.
 #[test]
-fn images_are_found_in_a_stream() {
-    let mut images = 0;
+fn snapshot_decoder_finds_snapshot_end_at_any_chunk_size() {
+    let mut snapshots = 0;
     for line in FRAMES.lines() {
         let frame: Value = serde_json::from_str(line).unwrap();
         if !frame["name"].as_str().unwrap().ends_with("snap-body") {
             continue;
         }
-        images += 1;
-        let image = unhex(frame["hex"].as_str().unwrap());
-        for step in [1, 7, 100, image.len() + 3] {
+        snapshots += 1;
+        let snapshot = unhex(frame["hex"].as_str().unwrap());
+        for chunk_size in [1, 7, 100, snapshot.len() + 3] {
             let (mut decoder, mut wire) = (SnapshotDecoder::default(), BytesMut::new());
             let (mut records, mut ends) = (BytesMut::new(), 0);
-            for bytes in [&image[..], b"end"].concat().chunks(step) {
+            for bytes in [&snapshot[..], b"end"].concat().chunks(chunk_size) {
                 wire.extend_from_slice(bytes);
                 while ends == 0
-                    && let Some(part) = decoder.decode(&mut wire).unwrap()
+                    && let Some(chunk) = decoder.decode(&mut wire).unwrap()
                 {
-                    match part {
-                        SnapshotChunk::Records(part) => records.extend_from_slice(&part),
+                    match chunk {
+                        SnapshotChunk::Records(chunk) => records.extend_from_slice(&chunk),
                         SnapshotChunk::End => ends += 1,
                     }
                 }
             }
             assert_eq!((&wire[..], ends), (&b"end"[..], 1));
-            assert_eq!(records, image[..image.len() - 14]);
+            assert_eq!(records, snapshot[..snapshot.len() - 14]);
         }
     }
-    assert!(images > 0);
+    assert!(snapshots > 0);
 }
 
 #[test]
-fn what_is_no_image_is_refused() {
+fn snapshot_decoder_rejects_malformed_input() {
     for wire in [
         &b"\xff\xff\xff\x00"[..],
         b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x80\0\0\0",
@@ -236,13 +234,13 @@ fn what_is_no_image_is_refused() {
     ] {
         let mut wire = BytesMut::from(wire);
         let mut decoder = SnapshotDecoder::default();
-        let refused = (0..5).any(|_| decoder.decode(&mut wire).is_err());
-        assert!(refused, "{wire:?}");
+        let rejected = (0..5).any(|_| decoder.decode(&mut wire).is_err());
+        assert!(rejected, "{wire:?}");
     }
 }
 
 #[test]
-fn captured_frames_decode_to_their_meaning_and_encode_back() {
+fn captured_quorum_frames_decode_and_round_trip() {
     let mut counts = std::collections::BTreeMap::new();
     for line in FRAMES.lines() {
         let frame: Value = serde_json::from_str(line).unwrap();
@@ -250,17 +248,17 @@ fn captured_frames_decode_to_their_meaning_and_encode_back() {
         let bytes = unhex(frame["hex"].as_str().unwrap());
         let (_, kind) = name.rsplit_once('/').unwrap().1.split_once('-').unwrap();
         let check = match kind {
-            "init" => greeting,
-            "notification" => notification,
-            "snap-body" => image,
+            "init" => check_initial_message,
+            "notification" => check_notification,
+            "snap-body" => check_snapshot,
             "quorum-auth" => |_: &str, frame: &Bytes, _: &Value| {
                 let auth = AuthPacket::decode(&mut Reader::new(frame, "AuthPacket")).unwrap();
                 assert_eq!(auth.magic, AUTH_MAGIC);
-                let mut again = BytesMut::new();
-                auth.encode(&mut again);
-                again
+                let mut encoded = BytesMut::new();
+                auth.encode(&mut encoded);
+                encoded
             },
-            _ => packet,
+            _ => check_packet,
         };
         assert_eq!(check(name, &bytes, &frame["decoded"]), bytes, "{name}");
         *counts.entry(kind.to_owned()).or_insert(0) += 1;
@@ -270,7 +268,7 @@ fn captured_frames_decode_to_their_meaning_and_encode_back() {
 }
 
 #[test]
-fn packets_of_later_protocols_are_kept() {
+fn unknown_packet_types_and_extension_bytes_are_preserved() {
     let packet = QuorumPacket {
         kind: PacketKind(77),
         zxid: Zxid(5),
@@ -295,7 +293,7 @@ fn packets_of_later_protocols_are_kept() {
 }
 
 #[test]
-fn packets_that_lack_something_are_refused() {
+fn packets_with_truncated_data_are_rejected() {
     for (kind, length) in [
         (PacketKind::REQUEST, 15),
         (PacketKind::PING, 13),

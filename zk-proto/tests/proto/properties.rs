@@ -24,7 +24,7 @@ fn buffer() -> impl Strategy<Value = Option<Bytes>> {
 }
 
 fn acls() -> impl Strategy<Value = Option<Vec<Acl>>> {
-    let word = || {
+    let scheme_or_id = || {
         prop_oneof![
             "world",
             "anyone",
@@ -34,7 +34,7 @@ fn acls() -> impl Strategy<Value = Option<Vec<Acl>>> {
             "[a-z:./0-9]{0,8}"
         ]
     };
-    let acl = (any::<i32>(), word(), word()).prop_map(|(perms, scheme, id)| Acl {
+    let acl = (any::<i32>(), scheme_or_id(), scheme_or_id()).prop_map(|(perms, scheme, id)| Acl {
         perms: Perms(perms),
         id: Id::new(scheme, id),
     });
@@ -236,7 +236,7 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
             },
         )
     };
-    let plain = (ustring(), buffer(), acls(), any::<i32>()).prop_map(
+    let container = (ustring(), buffer(), acls(), any::<i32>()).prop_map(
         |(path, data, acl, parent_cversion)| CreateContainerTxn {
             path,
             data,
@@ -264,7 +264,7 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
         prop_oneof![
             create().prop_map(Txn::Create),
             create().prop_map(Txn::Create2),
-            plain.prop_map(Txn::CreateContainer),
+            container.prop_map(Txn::CreateContainer),
             ttl.prop_map(Txn::CreateTtl),
             ustring().prop_map(|path| Txn::Delete(DeleteTxn { path })),
             ustring().prop_map(|path| Txn::DeleteContainer(DeleteTxn { path })),
@@ -342,31 +342,31 @@ proptest! {
 }
 
 #[test]
-fn fs_m2_an_announced_count_fails_where_the_frame_ends() {
+fn fs_m2_oversized_vector_count_fails_at_end_of_frame() {
     // 2^31-1 strings announced in a frame that holds nine.
     let mut frame = vec![0x7f, 0xff, 0xff, 0xff];
     frame.extend([0; 36]);
     let frame = Bytes::from(frame);
-    let mut read = 0;
+    let mut items_read = 0;
     let error = Reader::new(&frame, "Example")
         .vector("items", |reader| {
-            read += 1;
+            items_read += 1;
             reader.ustring("item")
         })
         .unwrap_err();
-    assert_eq!((read, error.offset), (10, 40), "{error}");
+    assert_eq!((items_read, error.offset), (10, 40), "{error}");
 }
 
 #[test]
-fn fs_m16_a_length_that_jute_cannot_express_is_no_panic() {
+fn fs_m16_put_count_saturates_instead_of_panicking() {
     let mut out = BytesMut::new();
-    for (count, written) in [
+    for (count, expected) in [
         (0x7fff_ffff, i32::MAX),
         (0x8000_0000, i32::MAX),
         (usize::MAX, i32::MAX),
     ] {
         out.clear();
         zk_proto::jute::put_count(&mut out, count);
-        assert_eq!(out[..], written.to_be_bytes());
+        assert_eq!(out[..], expected.to_be_bytes());
     }
 }

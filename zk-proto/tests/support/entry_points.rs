@@ -12,9 +12,9 @@ use zk_proto::session::{
 };
 use zk_proto::txn::{AclEntry, FileHeader, NodeEntry, SessionEntry, decode_txn, encode_txn};
 
-pub(crate) type Entry = fn(&[u8]);
+pub(crate) type EntryPoint = fn(&[u8]);
 
-pub(crate) const ALL: &[(&str, Entry)] = &[
+pub(crate) const ALL: &[(&str, EntryPoint)] = &[
     ("frame", frame),
     ("connect", connect),
     ("request", request),
@@ -37,7 +37,7 @@ pub(crate) fn frame(data: &[u8]) {
 }
 
 /// What an encodable record looks like on the wire.
-fn encoded(record: &impl Encode) -> Bytes {
+fn encode_to_bytes(record: &impl Encode) -> Bytes {
     let mut out = BytesMut::new();
     record.encode(&mut out);
     out.freeze()
@@ -47,14 +47,14 @@ fn encoded(record: &impl Encode) -> Bytes {
 pub(crate) fn connect(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     if let Ok(record) = ConnectRequest::decode(&mut Reader::new(&bytes, "ConnectRequest")) {
-        let out = encoded(&record);
+        let out = encode_to_bytes(&record);
         assert_eq!(
             record,
             ConnectRequest::decode(&mut Reader::new(&out, "again")).unwrap()
         );
     }
     if let Ok(record) = ConnectResponse::decode(&mut Reader::new(&bytes, "ConnectResponse")) {
-        let out = encoded(&record);
+        let out = encode_to_bytes(&record);
         assert_eq!(
             record,
             ConnectResponse::decode(&mut Reader::new(&out, "again")).unwrap()
@@ -72,9 +72,9 @@ pub(crate) fn request(data: &[u8]) {
     let Ok(request) = Request::decode(header.op, &mut reader) else {
         return;
     };
-    let out = encoded(&request);
-    let again = Request::decode(header.op, &mut Reader::new(&out, "again")).unwrap();
-    assert_eq!(request, again);
+    let out = encode_to_bytes(&request);
+    let decoded = Request::decode(header.op, &mut Reader::new(&out, "again")).unwrap();
+    assert_eq!(request, decoded);
 }
 
 /// A frame from a server: four bytes choose the request it answers, since a reply does not say.
@@ -87,7 +87,7 @@ pub(crate) fn reply(data: &[u8]) {
     };
     let body = reader.rest();
     if let Ok(event) = WatcherEvent::decode(&mut Reader::new(&body, "WatcherEvent")) {
-        let out = encoded(&event);
+        let out = encode_to_bytes(&event);
         assert_eq!(
             event,
             WatcherEvent::decode(&mut Reader::new(&out, "again")).unwrap()
@@ -96,7 +96,7 @@ pub(crate) fn reply(data: &[u8]) {
     let Ok(response) = Response::decode(OpCode(op), &mut Reader::new(&body, "Response")) else {
         return;
     };
-    let out = encoded(&response);
+    let out = encode_to_bytes(&response);
     assert_eq!(
         response,
         Response::decode(OpCode(op), &mut Reader::new(&out, "again")).unwrap()
@@ -125,7 +125,7 @@ pub(crate) fn snapshot(data: &[u8]) {
         reader.vector("acls", AclEntry::decode)?;
         loop {
             let node = NodeEntry::decode(&mut reader)?;
-            let out = encoded(&node);
+            let out = encode_to_bytes(&node);
             assert_eq!(node, NodeEntry::decode(&mut Reader::new(&out, "again"))?);
         }
     };
@@ -139,9 +139,9 @@ pub(crate) fn quorum(data: &[u8]) {
     let mut stream = BytesMut::from(data);
     while let Ok(Some(packet)) = decoder.decode(&mut stream) {
         if let Ok(message) = QuorumMessage::from_packet(&packet) {
-            let mut again = BytesMut::new();
-            message.encode(&mut again);
-            let packet = decoder.decode(&mut again).unwrap().unwrap();
+            let mut encoded = BytesMut::new();
+            message.encode(&mut encoded);
+            let packet = decoder.decode(&mut encoded).unwrap().unwrap();
             assert_eq!(message, QuorumMessage::from_packet(&packet).unwrap());
         }
     }
@@ -149,14 +149,17 @@ pub(crate) fn quorum(data: &[u8]) {
 
 /// What a member says on the election port: first who it is, then its votes.
 pub(crate) fn election(data: &[u8]) {
-    if let Ok(Some(greeting)) = InitialMessage::decode(&mut BytesMut::from(data)) {
-        let mut again = BytesMut::new();
-        greeting.encode(&mut again);
-        assert_eq!(Some(greeting), InitialMessage::decode(&mut again).unwrap());
+    if let Ok(Some(message)) = InitialMessage::decode(&mut BytesMut::from(data)) {
+        let mut encoded = BytesMut::new();
+        message.encode(&mut encoded);
+        assert_eq!(Some(message), InitialMessage::decode(&mut encoded).unwrap());
     }
-    if let Ok(vote) = Notification::decode(&Bytes::copy_from_slice(data)) {
-        let mut again = BytesMut::new();
-        vote.encode(&mut again);
-        assert_eq!(vote, Notification::decode(&again.freeze()).unwrap());
+    if let Ok(notification) = Notification::decode(&Bytes::copy_from_slice(data)) {
+        let mut encoded = BytesMut::new();
+        notification.encode(&mut encoded);
+        assert_eq!(
+            notification,
+            Notification::decode(&encoded.freeze()).unwrap()
+        );
     }
 }

@@ -186,9 +186,9 @@ impl HoldWatcher {
     /// The state, with the session asked anew: after a pause of the whole process the keeper may not have run yet. Silence
     /// is a doubt while it lasts, and is not remembered: it ends when the server is heard, or becomes a change of the connection.
     pub(crate) fn state(&self) -> HoldState {
-        let input = HoldEvent::Connection(self.connection.state());
+        let event = HoldEvent::Connection(self.connection.state());
         let published = *self.state.borrow();
-        match published.transition(self.session, input) {
+        match published.transition(self.session, event) {
             HoldState::Held if self.connection.is_in_doubt() => HoldState::Suspended,
             state => state,
         }
@@ -197,11 +197,11 @@ impl HoldWatcher {
 
 impl Shared {
     /// Takes an input in; returns the state after it.
-    fn apply(&self, input: HoldEvent) -> HoldState {
+    fn apply(&self, event: HoldEvent) -> HoldState {
         let session = self.stat.ephemeral_owner;
         let mut next = HoldState::Held;
         self.state.send_if_modified(|state| {
-            next = state.transition(session, input);
+            next = state.transition(session, event);
             let changed = next != *state;
             if changed {
                 tracing::debug!(path = %self.path, %session, from = ?*state, to = ?next, "hold");

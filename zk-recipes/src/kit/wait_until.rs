@@ -31,7 +31,7 @@ pub(crate) async fn children<T>(
         if let Some(found) = predicate(&names) {
             return Ok(found);
         }
-        next(client, changed).await?;
+        wait_for_event(client, changed).await?;
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) async fn node<T>(
         if let Some(found) = predicate(node.as_ref()) {
             return Ok(found);
         }
-        next(client, changed).await?;
+        wait_for_event(client, changed).await?;
     }
 }
 
@@ -71,7 +71,7 @@ async fn watch_creation(
 }
 
 /// Waits for the event. After the end of the session the next one has to be waited for, and everything read again.
-async fn next(client: &Client, changed: OneshotWatch) -> Result<(), AttemptError> {
+async fn wait_for_event(client: &Client, changed: OneshotWatch) -> Result<(), AttemptError> {
     if changed.await.kind == EventKind::Closed
         && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
     {

@@ -62,7 +62,7 @@ impl ServerLine {
             host,
             quorum_port,
             election_port,
-            is_observer: is_observer,
+            is_observer,
             client_address: client.map(|client| client.trim().to_owned()),
         };
         if client.is_some_and(|client| parse_client_address(client).is_none()) {

@@ -285,10 +285,7 @@ impl ConnHandle {
     /// Whether nothing waits to be written.
     pub(crate) fn is_flushed(&self) -> bool {
         let out = lock(&self.out);
-        let has_held = out
-            .held
-            .as_ref()
-            .is_some_and(|has_held| !has_held.bytes.is_empty());
+        let has_held = out.held.as_ref().is_some_and(|held| !held.bytes.is_empty());
         out.queued.is_empty() && !out.is_writing && !has_held
     }
 

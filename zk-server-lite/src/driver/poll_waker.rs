@@ -62,9 +62,9 @@ impl PollWaker {
         self.notify(|_| {});
     }
 
-    fn notify(&self, notify: impl FnOnce(&mut WakeState)) {
+    fn notify(&self, update: impl FnOnce(&mut WakeState)) {
         let mut state = lock(&self.state);
-        notify(&mut state);
+        update(&mut state);
         state.is_notified = true;
         let is_asleep = std::mem::take(&mut state.is_asleep);
         drop(state);

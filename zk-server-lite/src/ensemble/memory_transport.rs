@@ -197,8 +197,8 @@ impl PeerTransport for MemberTransport {
         self.transport.execute(self.index, commands);
     }
 
-    fn accept(&self, conn_id: QuorumConnId, caller: AcceptId) {
-        self.transport.accept(self.index, conn_id, caller);
+    fn accept(&self, conn_id: QuorumConnId, accept_id: AcceptId) {
+        self.transport.accept(self.index, conn_id, accept_id);
     }
 
     fn ack_snapshot_chunk(&self, conn_id: QuorumConnId) {

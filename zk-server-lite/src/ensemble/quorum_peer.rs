@@ -104,9 +104,9 @@ impl QuorumPeer {
     ) -> Result<Self, StartError> {
         let voters = config.members.iter().filter(|member| !member.is_observer);
         let voters = voters.map(|member| ServerId(member.id));
-        let groups = config.groups.iter().map(|(batch, members)| {
+        let groups = config.groups.iter().map(|(group_id, members)| {
             let members = members.iter().copied().map(ServerId).collect();
-            (*batch, members)
+            (*group_id, members)
         });
         let weights = config.weights.iter();
         let weights = weights.map(|(id, weight)| (ServerId(*id), *weight));
@@ -137,7 +137,7 @@ impl QuorumPeer {
                  ends all existing sessions"
             );
         }
-        let addresses = TransportConfig {
+        let transport_config = TransportConfig {
             my_id: ServerId(config.my_id),
             members: members.collect(),
             connect_timeout: config.connect_timeout,
@@ -148,7 +148,7 @@ impl QuorumPeer {
             listen_on_all_ips: config.listen_on_all_ips,
         };
         Ok(Self {
-            transport: Arc::new(TcpTransport::new(addresses)),
+            transport: Arc::new(TcpTransport::new(transport_config)),
             id: ServerId(config.my_id),
             quorum_config,
             config_text: config.to_config_string().into(),
@@ -169,14 +169,14 @@ impl QuorumPeer {
         config: &ServerConfig,
         now: Time,
     ) -> Result<(MemberStore, Database, Member), StorageError> {
-        let dir = MemberStoreOptions {
+        let options = MemberStoreOptions {
             data_dir: data_dir.to_owned(),
             data_log_dir: config.data_log_dir.clone(),
             log: log_options(config),
             extended_types: config.extended_types,
             trust_empty: config.trust_empty,
         };
-        let (store, database, recovered) = MemberStore::open(disk, dir)?;
+        let (store, database, recovered) = MemberStore::open(disk, options)?;
         tracing::info!(member = self.id.0, data = %data_dir.display(), last = %database.tree.last_zxid(), "is a member of an ensemble");
         if recovered.may_have_lost_log {
             tracing::warn!(
@@ -445,8 +445,8 @@ fn dispatch_incoming(
                     Incoming::SnapshotChunk(..) => continue,
                 };
                 if let PeerEvent::Message(conn_id, QuorumMessage::Snap(zxid)) = &event {
-                    let reader = SnapshotDecoder::new(*zxid, shared.config.extended_types);
-                    *snapshot = Some((*conn_id, reader));
+                    let decoder = SnapshotDecoder::new(*zxid, shared.config.extended_types);
+                    *snapshot = Some((*conn_id, decoder));
                 }
                 engine.on_peer_event(event, now, wall_ms());
             }
@@ -477,8 +477,8 @@ fn read_snapshot_chunk(
 ) -> Option<(PeerEvent, Option<Vec<Bytes>>)> {
     // The next one is made meanwhile.
     quorum.peer.transport.ack_snapshot_chunk(conn_id);
-    let (_, reader) = snapshot.as_mut().filter(|(from, _)| *from == conn_id)?;
-    match reader.decode_chunk(chunk) {
+    let (_, decoder) = snapshot.as_mut().filter(|(from, _)| *from == conn_id)?;
+    match decoder.decode_chunk(chunk) {
         Ok(false) => Some((PeerEvent::SnapshotProgress(conn_id), None)),
         Ok(true) => {
             let (database, chunks) = snapshot.take()?.1.finish();

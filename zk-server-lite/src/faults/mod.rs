@@ -210,9 +210,9 @@ impl FaultInjector {
         let _ = self.runtime.set(runtime);
     }
 
-    fn update_rules<T>(&self, update_rules: impl FnOnce(&mut Rules<Fault>) -> T) -> T {
+    fn update_rules<T>(&self, update: impl FnOnce(&mut Rules<Fault>) -> T) -> T {
         let mut rules = lock(&self.rules);
-        let result = update_rules(&mut rules);
+        let result = update(&mut rules);
         self.armed.store(!rules.is_empty(), Ordering::Release);
         let paused = rules.server_pause().is_some();
         self.paused

@@ -316,11 +316,8 @@ impl ZkServer {
             .expect("a server that was stopped is no value any more")
     }
 
-    fn with_engine<T>(
-        &self,
-        with_engine: impl FnOnce(&mut Engine, crate::time::Time) -> T,
-    ) -> Option<T> {
-        self.shared.as_ref()?.with_engine(with_engine).ok()
+    fn with_engine<T>(&self, f: impl FnOnce(&mut Engine, crate::time::Time) -> T) -> Option<T> {
+        self.shared.as_ref()?.with_engine(f).ok()
     }
 }
 

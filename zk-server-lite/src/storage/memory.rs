@@ -232,9 +232,14 @@ impl NameChange {
 }
 
 impl State {
-    fn change_names(&mut self, dir: &Path, remove: Option<PathBuf>, add: Option<(PathBuf, usize)>) {
+    fn change_names(
+        &mut self,
+        path: &Path,
+        remove: Option<PathBuf>,
+        add: Option<(PathBuf, usize)>,
+    ) {
         let change = NameChange {
-            dir: dir.parent().unwrap_or(dir).to_owned(),
+            dir: path.parent().unwrap_or(path).to_owned(),
             remove,
             add,
         };

@@ -140,54 +140,51 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         })
     }
 
-    fn replay_batch(&mut self, replay_batch: Batch) -> Result<(), StorageError> {
-        let path = &self.files[replay_batch.file_index];
-        for entry in &replay_batch.entries {
+    fn replay_batch(&mut self, batch: Batch) -> Result<(), StorageError> {
+        let path = &self.files[batch.file_index];
+        for entry in &batch.entries {
             self.replay_entry(path, entry)?;
         }
-        if let Some(end) = replay_batch.end {
-            self.on_file_end(path, end, replay_batch.file_index + 1 == self.files.len())?;
+        if let Some(end) = batch.end {
+            self.on_file_end(path, end, batch.file_index + 1 == self.files.len())?;
         }
         Ok(())
     }
 
-    fn replay_entry(&mut self, path: &Path, replay_entry: &LogEntry) -> Result<(), StorageError> {
-        self.last_entry_offset = replay_entry.offset;
+    fn replay_entry(&mut self, path: &Path, entry: &LogEntry) -> Result<(), StorageError> {
+        self.last_entry_offset = entry.offset;
         // The snapshot has it. Below a snapshot holes are legitimate: the leader may have sent one over them.
-        if replay_entry.zxid <= self.snapshot_zxid && self.last_zxid == self.snapshot_zxid {
+        if entry.zxid <= self.snapshot_zxid && self.last_zxid == self.snapshot_zxid {
             return Ok(());
         }
-        if replay_entry.zxid < self.last_zxid {
+        if entry.zxid < self.last_zxid {
             let previous = self.last_zxid;
             return Err(StorageError::corrupt(
                 path,
-                replay_entry.offset,
+                entry.offset,
                 Corruption::ZxidOutOfOrder { previous },
             ));
         }
         // A request that does not decode is logged by 3.9 as an error under the zxid of the transaction before it.
-        if replay_entry.zxid != self.last_zxid
-            && !entry::is_successor(self.last_zxid, replay_entry.zxid)
-        {
+        if entry.zxid != self.last_zxid && !entry::is_successor(self.last_zxid, entry.zxid) {
             return Err(StorageError::ZxidGap {
                 file: path.to_owned(),
-                offset: replay_entry.offset,
+                offset: entry.offset,
                 previous: self.last_zxid,
-                found: replay_entry.zxid,
+                found: entry.zxid,
             });
         }
         let corrupt =
-            |corruption: Corruption| StorageError::corrupt(path, replay_entry.offset, corruption);
+            |corruption: Corruption| StorageError::corrupt(path, entry.offset, corruption);
         let (header, txn, digest) =
-            decode_txn(&replay_entry.payload).map_err(|error| corrupt(error.into()))?;
+            decode_txn(&entry.payload).map_err(|error| corrupt(error.into()))?;
         self.restore
             .replay_txn(&header, &txn, digest)
             .map_err(|error| corrupt(error.into()))?;
-        self.last_zxid = replay_entry.zxid;
+        self.last_zxid = entry.zxid;
         self.count += 1;
-        self.bytes += (replay_entry.payload.len() + entry::OVERHEAD_BYTES) as u64;
-        self.required_zxids
-            .retain(|zxid| *zxid != replay_entry.zxid);
+        self.bytes += (entry.payload.len() + entry::OVERHEAD_BYTES) as u64;
+        self.required_zxids.retain(|zxid| *zxid != entry.zxid);
         Ok(())
     }
 

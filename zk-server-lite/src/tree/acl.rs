@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn ip_patterns_match_by_cidr_prefix() {
-        for (pattern, valid, hit) in [
+        for (pattern, valid, is_match) in [
             ("127.0.0.1", true, true),
             ("127.0.0.0/8", true, true),
             ("10.0.0.0/8", true, false),
@@ -303,7 +303,7 @@ mod tests {
             ("1.2.3", false, false),
         ] {
             assert_eq!(parse_ip_pattern(pattern).is_some(), valid, "{pattern}");
-            assert_eq!(ip_matches("127.0.0.1", pattern), hit, "{pattern}");
+            assert_eq!(ip_matches("127.0.0.1", pattern), is_match, "{pattern}");
         }
     }
 

@@ -182,8 +182,8 @@ impl WatchCounts {
 }
 
 impl WatchManager {
-    fn table_mut(&mut self, table_mut: TableKind) -> &mut WatchTable {
-        match table_mut {
+    fn table_mut(&mut self, table: TableKind) -> &mut WatchTable {
+        match table {
             TableKind::Data => &mut self.data,
             TableKind::Child => &mut self.child,
         }
@@ -267,11 +267,11 @@ impl WatchManager {
         if self.child.get(path).is_none() {
             return;
         }
-        let mut children = Vec::new();
-        self.collect_receivers(TableKind::Child, path, &mut children);
+        let mut child_receivers = Vec::new();
+        self.collect_receivers(TableKind::Child, path, &mut child_receivers);
         into.sort_by_key(|receiver| receiver.conn);
         let data_receiver_count = into.len();
-        for receiver in children {
+        for receiver in child_receivers {
             match find_receiver(&into[..data_receiver_count], receiver.conn) {
                 Some(index) => into[index].child_consumed = receiver.child_consumed,
                 None => into.push(receiver),

@@ -14,7 +14,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn serves_over_tcp() {
+fn server_handles_basic_requests_over_tcp() {
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let (mut client, session) = RawConnection::session(server.addr().unwrap(), 5000).unwrap();
     assert_eq!(session.timeout, 5000);
@@ -38,7 +38,7 @@ fn serves_over_tcp() {
 }
 
 #[test]
-fn a_reattached_session_keeps_its_ephemerals_and_takes_the_old_connection() {
+fn session_reconnect_keeps_ephemerals_and_closes_old_connection() {
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
     let (mut first, session) = RawConnection::session(address, 5000).unwrap();
@@ -52,19 +52,19 @@ fn a_reattached_session_keeps_its_ephemerals_and_takes_the_old_connection() {
     );
     first.expect_closed();
     assert!(second.get("/e").is_some());
-    let mut stranger = RawConnection::open(address).unwrap();
+    let mut wrong_password = RawConnection::open(address).unwrap();
     assert!(
-        stranger
+        wrong_password
             .attach(5000, session.session_id, &[7; 16])
             .unwrap()
             .is_none()
     );
-    stranger.expect_closed();
+    wrong_password.expect_closed();
     second.ping();
 }
 
 #[test]
-fn stops_and_starts_again_on_the_same_port_with_the_same_data() {
+fn restart_reuses_port_and_keeps_memory_data_unless_crashed() {
     let runtime = runtime();
     let server = runtime.block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
@@ -91,7 +91,7 @@ fn stops_and_starts_again_on_the_same_port_with_the_same_data() {
 }
 
 #[test]
-fn several_in_a_process_and_drop_frees_the_port() {
+fn servers_in_one_process_are_isolated_and_drop_frees_port() {
     let runtime = runtime();
     let servers: Vec<_> = (0..4)
         .map(|_| runtime.block_on(ZkServer::start()).unwrap())
@@ -116,7 +116,7 @@ fn several_in_a_process_and_drop_frees_the_port() {
 }
 
 #[test]
-fn a_pipe_inside_the_process_needs_no_port_and_no_moving_clock() {
+fn duplex_connection_works_without_port_under_paused_time() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     // The user's time is paused: the server's is not.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -129,16 +129,16 @@ fn a_pipe_inside_the_process_needs_no_port_and_no_moving_clock() {
         assert_eq!(server.addr(), None);
         let mut pipe = server.connect_duplex();
         pipe.write_all(b"ruok").await.unwrap();
-        let mut answer = String::new();
-        pipe.read_to_string(&mut answer).await.unwrap();
-        assert_eq!(answer, "imok");
+        let mut reply = String::new();
+        pipe.read_to_string(&mut reply).await.unwrap();
+        assert_eq!(reply, "imok");
         server.stop().await;
     });
 }
 
 /// Also when the writes are forced in several groups, and some are answered while others are stored.
 #[test]
-fn with_paused_time_a_write_returns_when_all_requests_in_it_are_answered() {
+fn duplex_write_under_paused_time_returns_once_all_replies_are_ready() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -150,13 +150,13 @@ fn with_paused_time_a_write_returns_when_all_requests_in_it_are_answered() {
         let server = ZkServer::builder().no_port().data_dir(dir.path());
         let server = server.start().await.unwrap();
         let mut pipe = server.connect_duplex();
-        let hello = zk_proto::session::ConnectRequest {
+        let handshake = zk_proto::session::ConnectRequest {
             timeout: 10_000,
             ..Default::default()
         };
-        pipe.write_all(&raw::frame(&hello)).await.unwrap();
-        let mut answers = vec![0; 1 << 20];
-        assert!(pipe.read(&mut answers).await.unwrap() > 0);
+        pipe.write_all(&raw::frame(&handshake)).await.unwrap();
+        let mut buffer = vec![0; 1 << 20];
+        assert!(pipe.read(&mut buffer).await.unwrap() > 0);
         for round in 0..30 {
             let mut frames = bytes::BytesMut::new();
             for number in 0..900 {
@@ -167,36 +167,36 @@ fn with_paused_time_a_write_returns_when_all_requests_in_it_are_answered() {
             // As much as the pipe takes at once.
             let written = pipe.write(&frames).await.unwrap();
             assert_eq!(written, frames.len());
-            let read = tokio::time::timeout(std::time::Duration::ZERO, pipe.read(&mut answers));
+            let read = tokio::time::timeout(std::time::Duration::ZERO, pipe.read(&mut buffer));
             let read = read.await.expect("the answers are there").unwrap();
-            let mut answers = &answers[..read];
+            let mut replies = &buffer[..read];
             for number in 0..900 {
-                let (length, rest) = answers.split_first_chunk().expect("all answers are there");
-                let (answer, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
-                assert_eq!(answer[..4], i32::to_be_bytes(number + 1));
-                assert_eq!(answer[12..16], [0; 4]);
-                answers = rest;
+                let (length, rest) = replies.split_first_chunk().expect("all answers are there");
+                let (reply, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
+                assert_eq!(reply[..4], i32::to_be_bytes(number + 1));
+                assert_eq!(reply[12..16], [0; 4]);
+                replies = rest;
             }
-            assert!(answers.is_empty());
+            assert!(replies.is_empty());
         }
     });
 }
 
 #[test]
-fn a_pipe_that_is_not_read_fills_and_goes_on_when_it_is() {
+fn replies_blocked_on_full_pipe_resume_when_client_reads() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     runtime().block_on(async {
         let server = ZkServer::builder().no_port().start().await.unwrap();
         let mut pipe = server.connect_duplex();
-        let mut hello = vec![0, 0, 0, 45];
-        hello.extend([0; 12]);
-        hello.extend(5000_i32.to_be_bytes());
-        hello.extend([0; 8]);
-        hello.extend(16_i32.to_be_bytes());
-        hello.extend([0; 17]);
-        pipe.write_all(&hello).await.unwrap();
-        let mut welcome = [0; 41];
-        pipe.read_exact(&mut welcome).await.unwrap();
+        let mut handshake = vec![0, 0, 0, 45];
+        handshake.extend([0; 12]);
+        handshake.extend(5000_i32.to_be_bytes());
+        handshake.extend([0; 8]);
+        handshake.extend(16_i32.to_be_bytes());
+        handshake.extend([0; 17]);
+        pipe.write_all(&handshake).await.unwrap();
+        let mut response = [0; 41];
+        pipe.read_exact(&mut response).await.unwrap();
         pipe.write_all(&raw::request(
             Xid(1),
             OpCode::CREATE,
@@ -224,7 +224,7 @@ fn a_pipe_that_is_not_read_fills_and_goes_on_when_it_is() {
 }
 
 #[test]
-fn a_socket_that_is_not_read_fills_and_goes_on_when_it_is() {
+fn replies_blocked_on_full_socket_resume_when_client_reads() {
     const REQUESTS: i32 = 400;
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 5000).unwrap();
@@ -247,19 +247,19 @@ fn a_socket_that_is_not_read_fills_and_goes_on_when_it_is() {
 }
 
 #[test]
-fn fault_hooks_do_what_they_say() {
+fn fault_hooks_inject_documented_faults() {
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
     let (mut client, session) = RawConnection::session(address, 5000).unwrap();
     let (mut other, _) = RawConnection::session(address, 5000).unwrap();
 
     // Swallowed, and cut: the write happened, nobody was told.
-    let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
+    let dropped_reply = server.drop_next_reply(Operation::Create, AfterDrop::Close);
     client
         .send(OpCode::CREATE, &raw::create("/swallowed", b"", 0))
         .unwrap();
     assert!(client.reply().is_none());
-    assert!(lost.triggered());
+    assert!(dropped_reply.triggered());
     assert!(other.get("/swallowed").is_some());
     let mut client = RawConnection::open(address).unwrap();
     assert!(
@@ -306,17 +306,17 @@ fn fault_hooks_do_what_they_say() {
 
     // Delayed.
     let delay = std::time::Duration::from_millis(80);
-    let late = server.delay_replies(Operation::GetData, delay);
+    let delayed = server.delay_replies(Operation::GetData, delay);
     other.ping();
-    assert!(!late.triggered());
-    let asked = std::time::Instant::now();
+    assert!(!delayed.triggered());
+    let sent_at = std::time::Instant::now();
     assert!(other.get("/").is_some());
-    assert!(asked.elapsed() >= delay && late.triggered());
+    assert!(sent_at.elapsed() >= delay && delayed.triggered());
     server.clear_faults();
 
     // Frozen: nothing is heard, and all of it later.
-    let frozen = server.pause();
-    runtime().block_on(frozen.wait());
+    let paused = server.pause();
+    runtime().block_on(paused.wait());
     other.send(OpCode::PING, &Request::Empty).unwrap();
     assert!(other.is_silent().unwrap(), "a frozen server answered");
     server.resume();
@@ -336,35 +336,35 @@ fn fault_hooks_do_what_they_say() {
     assert!(other.is_silent().unwrap(), "neither closed nor answered");
 }
 
-fn short_and_long_sessions() -> ZkServer {
-    let [tick, least, greatest] = [50, 1000, 10_000].map(std::time::Duration::from_millis);
+fn start_with_short_ticks() -> ZkServer {
+    let [tick, min_timeout, max_timeout] = [50, 1000, 10_000].map(std::time::Duration::from_millis);
     let builder = ZkServer::builder().tick_time(tick);
-    let builder = builder.session_timeouts(least, greatest);
+    let builder = builder.session_timeouts(min_timeout, max_timeout);
     runtime().block_on(builder.start()).unwrap()
 }
 
 /// A broken network between the server and one client: the server ends the session in time, and the client hears nothing of it.
 #[test]
-fn the_server_is_silent_for_one_session_while_others_work() {
-    let server = short_and_long_sessions();
+fn pause_session_and_refuse_session_affect_only_target_session() {
+    let server = start_with_short_ticks();
     let address = server.addr().unwrap();
-    let (mut cut_off, session) = RawConnection::session(address, 2000).unwrap();
+    let (mut partitioned, session) = RawConnection::session(address, 2000).unwrap();
     let (mut other, _) = RawConnection::session(address, 10_000).unwrap();
-    assert_eq!(cut_off.create("/e", b"", 1), ErrorCode::OK);
+    assert_eq!(partitioned.create("/e", b"", 1), ErrorCode::OK);
 
-    let frozen = server.pause_session(session.session_id);
-    assert!(frozen.triggered());
-    cut_off.send(OpCode::PING, &Request::Empty).unwrap();
-    let mut again = RawConnection::open(address).unwrap();
-    again
+    let paused = server.pause_session(session.session_id);
+    assert!(paused.triggered());
+    partitioned.send(OpCode::PING, &Request::Empty).unwrap();
+    let mut reconnecting = RawConnection::open(address).unwrap();
+    reconnecting
         .send_attach(2000, session.session_id, session.passwd.as_bytes())
         .unwrap();
     wait_until("the session expires", || other.get("/e").is_none());
-    assert!(cut_off.is_silent().unwrap() && again.is_silent().unwrap());
+    assert!(partitioned.is_silent().unwrap() && reconnecting.is_silent().unwrap());
 
     server.resume();
-    cut_off.expect_closed();
-    assert!(again.recv_attach().unwrap().is_none());
+    partitioned.expect_closed();
+    assert!(reconnecting.recv_attach().unwrap().is_none());
     assert_eq!(server.sessions().len(), 1);
 
     // One session is turned away, and nobody else.
@@ -387,13 +387,13 @@ fn the_server_is_silent_for_one_session_while_others_work() {
 }
 
 #[test]
-fn sessions_expire_by_themselves_and_pings_keep_them() {
-    let server = short_and_long_sessions();
+fn idle_session_expires_while_active_session_survives() {
+    let server = start_with_short_ticks();
     let address = server.addr().unwrap();
-    let (mut silent, _) = RawConnection::session(address, 2000).unwrap();
-    let (mut lively, session) = RawConnection::session(address, 10_000).unwrap();
-    assert_eq!(silent.create("/e", b"", 1), ErrorCode::OK);
-    wait_until("the silent one's node goes", || lively.get("/e").is_none());
-    silent.expect_closed();
+    let (mut idle, _) = RawConnection::session(address, 2000).unwrap();
+    let (mut active, session) = RawConnection::session(address, 10_000).unwrap();
+    assert_eq!(idle.create("/e", b"", 1), ErrorCode::OK);
+    wait_until("the silent one's node goes", || active.get("/e").is_none());
+    idle.expect_closed();
     assert_eq!(server.sessions(), [session.session_id]);
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::failing_disk::{Call, FailingDisk, Role};
+use crate::failing_disk::{FailingDisk, FileKind, FileOp};
 use bytes::Bytes;
 use testkit::raw::{self, RawConnection, create, four_letter};
 use testkit::wait::wait_until;
@@ -18,45 +18,46 @@ use zk_server_lite::storage::Disk;
 use zk_server_lite::{StartError, ZkServer, ZkServerBuilder, zoo_cfg};
 
 /// A server of these lines, with its directory, which may be on a disk of the test's.
-struct Served {
-    server: Option<ZkServer>,
+struct TestServer {
+    inner: Option<ZkServer>,
     dir: tempfile::TempDir,
     disk: Option<FailingDisk>,
 }
 
-impl Served {
+impl TestServer {
     fn new(lines: &str) -> Self {
-        let mut served = Self {
-            server: None,
+        let mut server = Self {
+            inner: None,
             dir: tempfile::tempdir().unwrap(),
             disk: None,
         };
-        served.start(lines).unwrap();
-        served
+        server.start(lines).unwrap();
+        server
     }
 
-    fn on(disk: FailingDisk, lines: &str) -> Self {
-        let mut served = Self {
-            server: None,
+    fn with_disk(disk: FailingDisk, lines: &str) -> Self {
+        let mut server = Self {
+            inner: None,
             dir: tempfile::tempdir().unwrap(),
             disk: Some(disk),
         };
-        served.start(lines).unwrap();
-        served
+        server.start(lines).unwrap();
+        server
     }
 
     fn start(&mut self, lines: &str) -> Result<(), StartError> {
-        self.server = None;
+        self.inner = None;
         let text = format!(
             "tickTime=500\ndataDir={}\nclientPort=0\nclientPortAddress=127.0.0.1\n4lw.commands.whitelist=*\n{lines}\n",
             self.dir.path().display()
         );
-        let reading = zoo_cfg::parse(&text);
-        let mut warnings = reading.warnings.iter();
+        let parsed = zoo_cfg::parse(&text);
+        let mut warnings = parsed.warnings.iter();
         // A test may set again what stands above.
-        let again = |warning| matches!(warning, &zoo_cfg::ConfigWarning::DuplicateKey { .. });
-        assert!(warnings.all(again), "{:?}", reading.warnings);
-        let mut builder = ZkServerBuilder::from_config(reading.config.unwrap());
+        let is_duplicate_key =
+            |warning| matches!(warning, &zoo_cfg::ConfigWarning::DuplicateKey { .. });
+        assert!(warnings.all(is_duplicate_key), "{:?}", parsed.warnings);
+        let mut builder = ZkServerBuilder::from_config(parsed.config.unwrap());
         if let Some(disk) = &self.disk {
             builder = builder.on_disk(Arc::new(disk.clone()));
         }
@@ -64,12 +65,12 @@ impl Served {
             .enable_all()
             .build()
             .unwrap();
-        self.server = Some(runtime.block_on(builder.start())?);
+        self.inner = Some(runtime.block_on(builder.start())?);
         Ok(())
     }
 
     fn address(&self) -> SocketAddr {
-        self.server.as_ref().unwrap().addr().unwrap()
+        self.inner.as_ref().unwrap().addr().unwrap()
     }
 
     fn client(&self) -> RawConnection {
@@ -77,40 +78,40 @@ impl Served {
     }
 
     /// Sizes of the files whose names begin so.
-    fn sizes(&self, start: &str) -> Vec<(String, u64)> {
-        let folder = self.dir.path().join("version-2");
+    fn file_sizes(&self, prefix: &str) -> Vec<(String, u64)> {
+        let dir = self.dir.path().join("version-2");
         let size = |name: String| {
             // It may go away meanwhile.
-            let data = std::fs::metadata(folder.join(&name)).ok()?;
+            let data = std::fs::metadata(dir.join(&name)).ok()?;
             Some((name, data.len()))
         };
-        let names = zk_server_lite::storage::RealDisk.list(&folder).unwrap();
-        let names = names.into_iter().filter(|name| name.starts_with(start));
+        let names = zk_server_lite::storage::RealDisk.list(&dir).unwrap();
+        let names = names.into_iter().filter(|name| name.starts_with(prefix));
         names.filter_map(size).collect()
     }
 
     fn mntr(&self, key: &str) -> u64 {
         let text = four_letter(self.address(), "mntr").unwrap();
-        let start = format!("zk_{key}\t");
-        let value = text.lines().find_map(|line| line.strip_prefix(&start));
+        let prefix = format!("zk_{key}\t");
+        let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
         value.expect(key).parse().unwrap()
     }
 }
 
 /// Thirty writes of a kibibyte.
-fn write_30_kib(served: &Served) {
-    let mut client = served.client();
+fn write_30_kib(server: &TestServer) {
+    let mut client = server.client();
     for number in 0..30 {
         let path = format!("/n{number}");
         assert_eq!(client.create(&path, &[7; 1024], 0), ErrorCode::OK);
     }
 }
 
-fn digest(client: &mut RawConnection, who: &str) -> Option<ErrorCode> {
+fn add_digest_auth(client: &mut RawConnection, credentials: &str) -> Option<ErrorCode> {
     let auth = AuthPacket {
         auth_type: 0,
         scheme: "digest".into(),
-        auth: Bytes::copy_from_slice(who.as_bytes()).into(),
+        auth: Bytes::copy_from_slice(credentials.as_bytes()).into(),
     };
     client
         .send_bytes(&raw::request(Xid(-4), OpCode::AUTH, &auth))
@@ -119,7 +120,7 @@ fn digest(client: &mut RawConnection, who: &str) -> Option<ErrorCode> {
 }
 
 /// A node that only somebody else may read.
-fn create_secret(client: &mut RawConnection, path: &str) {
+fn create_protected_node(client: &mut RawConnection, path: &str) {
     let mut request = create(path, b"secret", 0);
     let id = Id {
         scheme: "digest".into(),
@@ -133,7 +134,7 @@ fn create_secret(client: &mut RawConnection, path: &str) {
     );
 }
 
-fn read(client: &mut RawConnection, path: &str) -> ErrorCode {
+fn try_read(client: &mut RawConnection, path: &str) -> ErrorCode {
     let get = PathWatchRequest {
         path: path.into(),
         watch: false,
@@ -142,37 +143,47 @@ fn read(client: &mut RawConnection, path: &str) -> ErrorCode {
 }
 
 #[test]
-fn tick_time_and_the_least_and_the_greatest_session_timeout() {
-    let asks = |served: &Served| {
+fn session_timeout_bounds_follow_tick_time_unless_configured() {
+    let negotiated_timeouts = |server: &TestServer| {
         [0, 1_000_000].map(|ms| {
-            RawConnection::session(served.address(), ms)
+            RawConnection::session(server.address(), ms)
                 .unwrap()
                 .1
                 .timeout
         })
     };
-    assert_eq!(asks(&Served::new("")), [1000, 10_000], "2 and 20 ticks");
-    assert_eq!(asks(&Served::new("tickTime=200")), [400, 4000]);
-    let served = Served::new("minSessionTimeout=1500\nmaxSessionTimeout=7000");
-    assert_eq!(asks(&served), [1500, 7000]);
-    assert_eq!(asks(&Served::new("minSessionTimeout=-1")), [1000, 10_000]);
+    assert_eq!(
+        negotiated_timeouts(&TestServer::new("")),
+        [1000, 10_000],
+        "2 and 20 ticks"
+    );
+    assert_eq!(
+        negotiated_timeouts(&TestServer::new("tickTime=200")),
+        [400, 4000]
+    );
+    let server = TestServer::new("minSessionTimeout=1500\nmaxSessionTimeout=7000");
+    assert_eq!(negotiated_timeouts(&server), [1500, 7000]);
+    assert_eq!(
+        negotiated_timeouts(&TestServer::new("minSessionTimeout=-1")),
+        [1000, 10_000]
+    );
 }
 
 #[test]
-fn client_port_and_its_address() {
+fn server_binds_only_to_configured_client_port_and_address() {
     // A port that was free a moment ago.
-    let port = Served::new("").address().port();
-    let served = Served::new(&format!("clientPort={port}\nclientPortAddress=127.0.0.9"));
-    assert_eq!(served.address().to_string(), format!("127.0.0.9:{port}"));
+    let port = TestServer::new("").address().port();
+    let server = TestServer::new(&format!("clientPort={port}\nclientPortAddress=127.0.0.9"));
+    assert_eq!(server.address().to_string(), format!("127.0.0.9:{port}"));
     assert!(TcpStream::connect(("127.0.0.1", port)).is_err());
-    assert_eq!(four_letter(served.address(), "ruok").unwrap(), "imok");
+    assert_eq!(four_letter(server.address(), "ruok").unwrap(), "imok");
 }
 
 /// As Apache ZooKeeper, whose sockets are those of Java.
 #[test]
-fn the_wildcard_address_is_that_of_both_families() {
-    let served = Served::new("clientPortAddress=0.0.0.0");
-    let port = served.address().port();
+fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
+    let server = TestServer::new("clientPortAddress=0.0.0.0");
+    let port = server.address().port();
     let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     for loopback in loopbacks {
         if std::net::TcpListener::bind((loopback, 0)).is_err() {
@@ -194,47 +205,47 @@ fn the_wildcard_address_is_that_of_both_families() {
 }
 
 #[test]
-fn client_port_listen_backlog() {
-    let taken = |lines: &str| {
-        let served = Served::new(lines);
-        let frozen = served.server.as_ref().unwrap().pause();
-        wait_until("nobody accepts", || frozen.triggered());
+fn client_port_listen_backlog_limits_pending_connections() {
+    let count_connected = |lines: &str| {
+        let server = TestServer::new(lines);
+        let paused = server.inner.as_ref().unwrap().pause();
+        wait_until("nobody accepts", || paused.triggered());
         let connect = |_| {
-            let patience = Duration::from_millis(100);
-            TcpStream::connect_timeout(&served.address(), patience).ok()
+            let timeout = Duration::from_millis(100);
+            TcpStream::connect_timeout(&server.address(), timeout).ok()
         };
         let streams: Vec<_> = (0..12).map(connect).collect();
         streams.iter().flatten().count()
     };
-    assert_eq!(taken(""), 12);
+    assert_eq!(count_connected(""), 12);
     // The kernel has room for one more.
-    assert!((2..=5).contains(&taken("clientPortListenBacklog=2")));
+    assert!((2..=5).contains(&count_connected("clientPortListenBacklog=2")));
 }
 
 #[test]
-fn connections_of_an_address_and_in_all() {
+fn per_ip_and_global_connection_limits_reject_excess_connections() {
     for key in ["maxClientCnxns", "maxCnxns"] {
-        let served = Served::new(&format!("{key}=2"));
-        let kept = (served.client(), served.client());
-        RawConnection::open(served.address())
+        let server = TestServer::new(&format!("{key}=2"));
+        let clients = (server.client(), server.client());
+        RawConnection::open(server.address())
             .unwrap()
             .expect_closed();
-        drop(kept);
+        drop(clients);
         wait_until("room again", || {
-            four_letter(served.address(), "ruok").unwrap() == "imok"
+            four_letter(server.address(), "ruok").unwrap() == "imok"
         });
     }
 }
 
 #[test]
-fn time_without_a_session() {
-    let served = Served::new("nio.sessionlessCnxnTimeout=100");
-    RawConnection::open(served.address())
+fn sessionless_timeout_closes_connection_without_handshake() {
+    let server = TestServer::new("nio.sessionlessCnxnTimeout=100");
+    RawConnection::open(server.address())
         .unwrap()
         .expect_closed();
     // The same timeout applies to the `mntr` connection, which then counts as well.
     wait_until("mntr counts the expired connection", || {
-        let report = four_letter(served.address(), "mntr").unwrap_or_default();
+        let report = four_letter(server.address(), "mntr").unwrap_or_default();
         let mut lines = report.lines();
         let count =
             lines.find_map(|line| line.strip_prefix("zk_sessionless_connections_expired\t"));
@@ -243,190 +254,198 @@ fn time_without_a_session() {
 }
 
 #[test]
-fn the_largest_frame() {
-    let served = Served::new("jute.maxbuffer=1000");
-    let mut client = served.client();
-    let around = create("/n", b"", 0);
-    let empty = raw::request(Xid(1), OpCode::CREATE, &around).len() - 4;
-    let fits = vec![7; 1000 - empty];
-    assert_eq!(client.create("/n", &fits, 0), ErrorCode::OK);
-    let mut larger = fits;
-    larger.push(7);
+fn jute_maxbuffer_limits_request_size() {
+    let server = TestServer::new("jute.maxbuffer=1000");
+    let mut client = server.client();
+    let empty_request = create("/n", b"", 0);
+    let overhead = raw::request(Xid(1), OpCode::CREATE, &empty_request).len() - 4;
+    let max_data = vec![7; 1000 - overhead];
+    assert_eq!(client.create("/n", &max_data, 0), ErrorCode::OK);
+    let mut oversized = max_data;
+    oversized.push(7);
     client
-        .send(OpCode::CREATE, &create("/m", &larger, 0))
+        .send(OpCode::CREATE, &create("/m", &oversized, 0))
         .unwrap();
     client.expect_closed();
 }
 
 #[test]
-fn the_largest_transaction() {
+fn jute_maxbuffer_extrasize_limits_transaction_size() {
     // Five identities, of which each create of the multi is logged with all.
-    let answers = |lines: &str| {
-        let served = Served::new(&format!("jute.maxbuffer=1000\n{lines}"));
-        let mut client = served.client();
+    let run_multi = |lines: &str| {
+        let server = TestServer::new(&format!("jute.maxbuffer=1000\n{lines}"));
+        let mut client = server.client();
         for number in 0..5 {
-            let known = digest(&mut client, &format!("user{number}:secret"));
-            assert_eq!(known, Some(ErrorCode::OK));
+            let auth_result = add_digest_auth(&mut client, &format!("user{number}:secret"));
+            assert_eq!(auth_result, Some(ErrorCode::OK));
         }
-        let mut own = create("/n", b"", 2);
-        own.acl = Some(vec![Acl {
+        let mut request = create("/n", b"", 2);
+        request.acl = Some(vec![Acl {
             perms: Perms::ALL,
             id: Id::new("auth", ""),
         }]);
-        let ops = vec![MultiOp::Create(own); 12];
-        let answer = client
+        let ops = vec![MultiOp::Create(request); 12];
+        let code = client
             .call(OpCode::MULTI, &MultiRequest { ops })
             .unwrap()
             .header
             .err;
-        (answer, served.mntr("znode_count"))
+        (code, server.mntr("znode_count"))
     };
-    assert_eq!(answers("").0, ErrorCode::MARSHALLING_ERROR);
-    let (answer, nodes) = answers("jute.maxbuffer.extrasize=2000");
-    assert_eq!(answer, ErrorCode::MARSHALLING_ERROR);
-    let done = answers("jute.maxbuffer.extrasize=4000");
-    assert_eq!(done, (ErrorCode::OK, nodes + 12));
+    assert_eq!(run_multi("").0, ErrorCode::MARSHALLING_ERROR);
+    let (code, nodes) = run_multi("jute.maxbuffer.extrasize=2000");
+    assert_eq!(code, ErrorCode::MARSHALLING_ERROR);
+    let result = run_multi("jute.maxbuffer.extrasize=4000");
+    assert_eq!(result, (ErrorCode::OK, nodes + 12));
 }
 
 #[test]
-fn tcp_keep_alive_of_clients() {
-    let has_timer = |lines: &str| {
-        let served = Served::new(lines);
-        let client = served.client();
+fn client_tcp_keep_alive_enables_keepalive_on_client_sockets() {
+    let has_keepalive_timer = |lines: &str| {
+        let server = TestServer::new(lines);
+        let client = server.client();
         let port = |address: SocketAddr| format!("0100007F:{:04X}", address.port());
-        let (ours, theirs) = (
-            port(served.address()),
+        let (server_addr, client_addr) = (
+            port(server.address()),
             port(client.stream.local_addr().unwrap()),
         );
         let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let fields = table
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>())
-            .find(|fields| fields[1] == ours && fields[2] == theirs)
+            .find(|fields| fields[1] == server_addr && fields[2] == client_addr)
             .unwrap();
         // The kind of the timer that runs: 2 is keep-alive.
         fields[5].starts_with("02:")
     };
-    assert!(has_timer("clientTcpKeepAlive=true"));
-    assert!(!has_timer(""));
+    assert!(has_keepalive_timer("clientTcpKeepAlive=true"));
+    assert!(!has_keepalive_timer(""));
 }
 
 #[test]
-fn which_words_are_answered() {
-    let served = Served::new("4lw.commands.whitelist=ruok, isro");
-    assert_eq!(four_letter(served.address(), "isro").unwrap(), "rw");
+fn whitelist_restricts_four_letter_words() {
+    let server = TestServer::new("4lw.commands.whitelist=ruok, isro");
+    assert_eq!(four_letter(server.address(), "isro").unwrap(), "rw");
     assert!(
-        four_letter(served.address(), "mntr")
+        four_letter(server.address(), "mntr")
             .unwrap()
             .contains("not in the whitelist")
     );
 }
 
 #[test]
-fn snapshots_by_count_and_by_size() {
-    let served = Served::new("");
-    write_30_kib(&served);
-    assert_eq!(served.sizes("snapshot.").len(), 1);
+fn snap_count_and_snap_size_limit_trigger_snapshots() {
+    let server = TestServer::new("");
+    write_30_kib(&server);
+    assert_eq!(server.file_sizes("snapshot.").len(), 1);
     for line in ["snapCount=20", "snapSizeLimitInKb=20"] {
-        let served = Served::new(line);
-        write_30_kib(&served);
-        wait_until(line, || served.sizes("snapshot.").len() > 1);
+        let server = TestServer::new(line);
+        write_30_kib(&server);
+        wait_until(line, || server.file_sizes("snapshot.").len() > 1);
     }
 }
 
 #[test]
-fn segments_filled_ahead() {
-    let served = Served::new("preAllocSize=64");
-    let zeros = || served.sizes("next-log.spare") == [("next-log.spare".to_owned(), 65_536)];
-    wait_until("a segment of 64 KiB", zeros);
-    let mut client = served.client();
+fn pre_alloc_size_controls_log_preallocation() {
+    let server = TestServer::new("preAllocSize=64");
+    let is_preallocated =
+        || server.file_sizes("next-log.spare") == [("next-log.spare".to_owned(), 65_536)];
+    wait_until("a segment of 64 KiB", is_preallocated);
+    let mut client = server.client();
     wait_until("a log takes it", || {
         client.set("/", b"x");
-        served.sizes("log.").iter().any(|(_, size)| *size == 65_536)
+        server
+            .file_sizes("log.")
+            .iter()
+            .any(|(_, size)| *size == 65_536)
     });
-    let served = Served::new("preAllocSize=0");
-    served.client();
-    assert_eq!(served.sizes("next-log"), []);
-    assert!(served.sizes("log.")[0].1 < 1000);
+    let server = TestServer::new("preAllocSize=0");
+    server.client();
+    assert_eq!(server.file_sizes("next-log"), []);
+    assert!(server.file_sizes("log.")[0].1 < 1000);
 }
 
 #[test]
-fn a_log_files_largest_size() {
-    let served = Served::new("txnLogSizeLimitInKb=10");
-    write_30_kib(&served);
-    let logs = served.sizes("log.");
+fn txn_log_size_limit_rolls_log() {
+    let server = TestServer::new("txnLogSizeLimitInKb=10");
+    write_30_kib(&server);
+    let logs = server.file_sizes("log.");
     // Preallocated or not, none goes on behind the entry that passes the limit.
     assert!(logs.len() >= 3, "{logs:?}");
 }
 
 #[test]
-fn forced_writes() {
-    for (line, more) in [("forceSync=yes", true), ("forceSync=no", false)] {
+fn force_sync_controls_whether_writes_are_fsynced() {
+    for (line, expect_fsync) in [("forceSync=yes", true), ("forceSync=no", false)] {
         let disk = FailingDisk::default();
-        let served = Served::on(disk.clone(), line);
+        let server = TestServer::with_disk(disk.clone(), line);
         let before = disk.memory.sync_count();
-        write_30_kib(&served);
-        assert_eq!(disk.memory.sync_count() >= before + 30, more, "{line}");
+        write_30_kib(&server);
+        assert_eq!(
+            disk.memory.sync_count() >= before + 30,
+            expect_fsync,
+            "{line}"
+        );
     }
 }
 
 #[test]
-fn directories_of_snapshots_and_of_logs() {
+fn data_log_dir_separates_logs_from_snapshots() {
     let logs = tempfile::tempdir().unwrap();
-    let served = Served::new(&format!("dataLogDir={}", logs.path().display()));
-    served.client();
-    assert_eq!(served.sizes("log."), []);
-    assert_eq!(served.sizes("snapshot.").len(), 1);
+    let server = TestServer::new(&format!("dataLogDir={}", logs.path().display()));
+    server.client();
+    assert_eq!(server.file_sizes("log."), []);
+    assert_eq!(server.file_sizes("snapshot.").len(), 1);
     assert!(logs.path().join("version-2/log.1").exists());
 }
 
 #[test]
-fn trust_in_a_log_without_a_snapshot() {
-    let mut served = Served::new("");
-    assert_eq!(served.client().create("/a", b"", 0), ErrorCode::OK);
-    served.server = None;
-    std::fs::remove_file(served.dir.path().join("version-2/snapshot.0")).unwrap();
-    let error = served.start("").unwrap_err().to_string();
+fn snapshot_trust_empty_allows_recovery_without_snapshot() {
+    let mut server = TestServer::new("");
+    assert_eq!(server.client().create("/a", b"", 0), ErrorCode::OK);
+    server.inner = None;
+    std::fs::remove_file(server.dir.path().join("version-2/snapshot.0")).unwrap();
+    let error = server.start("").unwrap_err().to_string();
     assert!(error.contains("snapshot.trust.empty=true"), "{error}");
-    served.start("snapshot.trust.empty=true").unwrap();
-    assert!(served.client().get("/a").is_some());
+    server.start("snapshot.trust.empty=true").unwrap();
+    assert!(server.client().get("/a").is_some());
 }
 
 #[test]
-fn how_snapshots_are_packed() {
-    let magic = |served: &Served, name: &str| {
-        let path = served.dir.path().join("version-2").join(name);
+fn snapshot_compression_method_selects_file_format() {
+    let magic = |server: &TestServer, name: &str| {
+        let path = server.dir.path().join("version-2").join(name);
         std::fs::read(path).unwrap()[..4].to_vec()
     };
-    for (method, name, start) in [
+    for (method, name, expected_magic) in [
         ("", "snapshot.0", b"ZKSN"),
         ("gz", "snapshot.0.gz", b"\x1f\x8b\x08\0"),
         ("snappy", "snapshot.0.snappy", b"\x82SNA"),
     ] {
-        let served = Served::new(&format!("snapshot.compression.method={method}"));
-        assert_eq!(magic(&served, name), start);
+        let server = TestServer::new(&format!("snapshot.compression.method={method}"));
+        assert_eq!(magic(&server, name), expected_magic);
     }
 }
 
 #[test]
-fn purges() {
-    let mut served = Served::new("snapCount=4");
-    let mut client = served.client();
-    let mut made = 0;
+fn autopurge_retains_configured_number_of_snapshots() {
+    let mut server = TestServer::new("snapCount=4");
+    let mut client = server.client();
+    let mut created = 0;
     wait_until("many snapshots", || {
-        made += 1;
-        let path = format!("/n{made}");
+        created += 1;
+        let path = format!("/n{created}");
         assert_eq!(client.create(&path, b"", 0), ErrorCode::OK);
-        served.sizes("snapshot.").len() >= 8
+        server.file_sizes("snapshot.").len() >= 8
     });
     let lines = "autopurge.purgeInterval=1\nautopurge.snapRetainCount=5";
-    served.start(lines).unwrap();
-    wait_until("a purge", || served.sizes("snapshot.").len() == 5);
-    assert!(served.client().get("/n1").is_some());
+    server.start(lines).unwrap();
+    wait_until("a purge", || server.file_sizes("snapshot.").len() == 5);
+    assert!(server.client().get("/n1").is_some());
 }
 
 #[test]
-fn nodes_with_a_time_to_live() {
+fn ttl_nodes_require_extended_types_enabled() {
     let request = CreateTtlRequest {
         path: "/t".into(),
         data: Some(Bytes::new()),
@@ -434,25 +453,25 @@ fn nodes_with_a_time_to_live() {
         flags: 5,
         ttl: 100_000,
     };
-    for (line, answer) in [
+    for (line, expected) in [
         ("extendedTypesEnabled=true", ErrorCode::OK),
         ("", ErrorCode::UNIMPLEMENTED),
     ] {
-        let made = Served::new(line)
+        let reply = TestServer::new(line)
             .client()
             .call(OpCode::CREATE_TTL, &request)
             .unwrap();
-        assert_eq!(made.header.err, answer, "{line}");
+        assert_eq!(reply.header.err, expected, "{line}");
     }
 }
 
 #[test]
-fn quotas() {
-    for (line, answer) in [
+fn enforce_quota_rejects_create_over_hard_limit() {
+    for (line, expected) in [
         ("enforceQuota=true", ErrorCode::QUOTA_EXCEEDED),
         ("", ErrorCode::OK),
     ] {
-        let mut client = Served::new(line).into_client();
+        let mut client = TestServer::new(line).into_client();
         let limits = "count=-1,bytes=-1,byteHardLimit=-1,countHardLimit=2";
         for (path, data) in [
             ("/q", ""),
@@ -463,11 +482,11 @@ fn quotas() {
         ] {
             assert_eq!(client.1.create(path, data.as_bytes(), 0), ErrorCode::OK);
         }
-        assert_eq!(client.1.create("/q/two", b"", 0), answer, "{line}");
+        assert_eq!(client.1.create("/q/two", b"", 0), expected, "{line}");
     }
 }
 
-impl Served {
+impl TestServer {
     /// With a client of it.
     fn into_client(self) -> (Self, RawConnection) {
         let client = self.client();
@@ -476,34 +495,43 @@ impl Served {
 }
 
 #[test]
-fn access_lists_super_user_and_digests() {
+fn super_digest_and_skip_acl_bypass_acls_and_digest_auth_can_be_disabled() {
     // super:secret
     let super_user = "DigestAuthenticationProvider.superDigest=super:lK75jTNcA+U9vtVEw5vB51mj/w4=";
-    let (_served, mut client) = Served::new(super_user).into_client();
-    create_secret(&mut client, "/s");
-    assert_eq!(read(&mut client, "/s"), ErrorCode::NO_AUTH);
-    assert_eq!(digest(&mut client, "super:wrong"), Some(ErrorCode::OK));
-    assert_eq!(read(&mut client, "/s"), ErrorCode::NO_AUTH);
-    assert_eq!(digest(&mut client, "super:secret"), Some(ErrorCode::OK));
-    assert_eq!(read(&mut client, "/s"), ErrorCode::OK);
+    let (_server, mut client) = TestServer::new(super_user).into_client();
+    create_protected_node(&mut client, "/s");
+    assert_eq!(try_read(&mut client, "/s"), ErrorCode::NO_AUTH);
+    assert_eq!(
+        add_digest_auth(&mut client, "super:wrong"),
+        Some(ErrorCode::OK)
+    );
+    assert_eq!(try_read(&mut client, "/s"), ErrorCode::NO_AUTH);
+    assert_eq!(
+        add_digest_auth(&mut client, "super:secret"),
+        Some(ErrorCode::OK)
+    );
+    assert_eq!(try_read(&mut client, "/s"), ErrorCode::OK);
 
-    let (_served, mut client) = Served::new("skipACL=yes").into_client();
-    create_secret(&mut client, "/s");
-    assert_eq!(read(&mut client, "/s"), ErrorCode::OK);
+    let (_server, mut client) = TestServer::new("skipACL=yes").into_client();
+    create_protected_node(&mut client, "/s");
+    assert_eq!(try_read(&mut client, "/s"), ErrorCode::OK);
 
     let line = "DigestAuthenticationProvider.enabled=false";
-    let (_served, mut client) = Served::new(line).into_client();
-    assert_eq!(digest(&mut client, "a:b"), Some(ErrorCode::AUTH_FAILED));
+    let (_server, mut client) = TestServer::new(line).into_client();
+    assert_eq!(
+        add_digest_auth(&mut client, "a:b"),
+        Some(ErrorCode::AUTH_FAILED)
+    );
     client.expect_closed();
 }
 
 #[test]
-fn writes_in_process() {
-    for (line, held) in [("globalOutstandingLimit=10", 11), ("", 40)] {
+fn global_outstanding_limit_throttles_writes() {
+    for (line, outstanding) in [("globalOutstandingLimit=10", 11), ("", 40)] {
         let disk = FailingDisk::default();
-        let served = Served::on(disk.clone(), &format!("preAllocSize=0\n{line}"));
-        let (mut writer, mut witness) = (served.client(), served.client());
-        disk.hold(Role::Log, Call::Force);
+        let server = TestServer::with_disk(disk.clone(), &format!("preAllocSize=0\n{line}"));
+        let (mut writer, mut bystander) = (server.client(), server.client());
+        disk.stall(FileKind::Log, FileOp::Fsync);
         for round in 0..2 {
             let mut frames = bytes::BytesMut::new();
             for number in round * 20..round * 20 + 20 {
@@ -513,17 +541,17 @@ fn writes_in_process() {
             writer.send_bytes(&frames).unwrap();
             if round == 0 {
                 wait_until("the first ones are in process", || {
-                    served.mntr("outstanding_requests") == held.min(20)
+                    server.mntr("outstanding_requests") == outstanding.min(20)
                 });
             }
         }
         // Long enough for more to be read, were it read.
-        (0..100).for_each(|_| witness.ping());
-        if held == 40 {
-            wait_until("all are", || served.mntr("outstanding_requests") == 40);
+        (0..100).for_each(|_| bystander.ping());
+        if outstanding == 40 {
+            wait_until("all are", || server.mntr("outstanding_requests") == 40);
         }
-        assert_eq!(served.mntr("outstanding_requests"), held, "{line}");
-        disk.release();
+        assert_eq!(server.mntr("outstanding_requests"), outstanding, "{line}");
+        disk.resume();
         for number in 0..40 {
             assert_eq!(writer.reply().unwrap().header.xid.0, number);
         }
@@ -531,37 +559,41 @@ fn writes_in_process() {
 }
 
 #[test]
-fn unsent_events() {
-    let served = Served::new("zkServerLite.maxUnsentBytes=1000000");
-    let (mut deaf, mut writer) = (served.client(), served.client());
-    let all = AddWatchRequest {
+fn max_unsent_bytes_disconnects_watcher_that_does_not_read() {
+    let server = TestServer::new("zkServerLite.maxUnsentBytes=1000000");
+    let (mut non_reader, mut writer) = (server.client(), server.client());
+    let watch_root = AddWatchRequest {
         path: "/".into(),
         mode: AddWatchMode::PERSISTENT_RECURSIVE,
     };
     assert_eq!(
-        deaf.call(OpCode::ADD_WATCH, &all).unwrap().header.err,
+        non_reader
+            .call(OpCode::ADD_WATCH, &watch_root)
+            .unwrap()
+            .header
+            .err,
         ErrorCode::OK
     );
     let path = format!("/{}", "x".repeat(100_000));
     assert_eq!(writer.create(&path, b"", 0), ErrorCode::OK);
     wait_until("it is closed unread", || {
         assert_eq!(writer.set(&path, b""), ErrorCode::OK);
-        served.mntr("num_alive_connections") == 2
+        server.mntr("num_alive_connections") == 2
     });
 }
 
 #[test]
-fn containers() {
-    let of = |lines: &str| {
-        Served::new(&format!("znode.container.checkIntervalMs=30\n{lines}")).into_client()
+fn container_settings_control_cleanup_of_empty_containers() {
+    let start_with = |lines: &str| {
+        TestServer::new(&format!("znode.container.checkIntervalMs=30\n{lines}")).into_client()
     };
-    let make = |client: &mut RawConnection, path: &str| {
-        let made = client
+    let create_container = |client: &mut RawConnection, path: &str| {
+        let reply = client
             .call(OpCode::CREATE_CONTAINER, &create(path, b"", 4))
             .unwrap();
-        assert_eq!(made.header.err, ErrorCode::OK);
+        assert_eq!(reply.header.err, ErrorCode::OK);
     };
-    let use_up = |client: &mut RawConnection, path: &str| {
+    let create_and_delete_child = |client: &mut RawConnection, path: &str| {
         let child = format!("{path}/child");
         assert_eq!(client.create(&child, b"", 0), ErrorCode::OK);
         let delete = zk_proto::session::DeleteRequest {
@@ -574,32 +606,32 @@ fn containers() {
         );
     };
     // Those that were used go; the one that never was stays.
-    let (_served, mut client) = of("");
-    make(&mut client, "/used");
-    make(&mut client, "/never");
-    use_up(&mut client, "/used");
+    let (_server, mut client) = start_with("");
+    create_container(&mut client, "/used");
+    create_container(&mut client, "/never");
+    create_and_delete_child(&mut client, "/used");
     wait_until("the used one goes", || client.get("/used").is_none());
     assert!(client.get("/never").is_some());
     // Or goes too.
-    let (_served, mut client) = of("znode.container.maxNeverUsedIntervalMs=50");
-    make(&mut client, "/never");
+    let (_server, mut client) = start_with("znode.container.maxNeverUsedIntervalMs=50");
+    create_container(&mut client, "/never");
     wait_until("it goes", || client.get("/never").is_none());
     // Two a minute: after the first there is half a minute's pause.
-    let (_served, mut client) = of("znode.container.maxPerMinute=2");
+    let (_server, mut client) = start_with("znode.container.maxPerMinute=2");
     let paths = ["/one", "/two"];
     for path in paths {
-        make(&mut client, path);
-        use_up(&mut client, path);
+        create_container(&mut client, path);
+        create_and_delete_child(&mut client, path);
     }
-    let left = |client: &mut RawConnection| {
+    let remaining = |client: &mut RawConnection| {
         paths
             .iter()
             .filter(|path| client.get(path).is_some())
             .count()
     };
-    wait_until("one goes", || left(&mut client) == 1);
+    wait_until("one goes", || remaining(&mut client) == 1);
     (0..200).for_each(|_| client.ping());
-    assert_eq!(left(&mut client), 1);
+    assert_eq!(remaining(&mut client), 1);
 }
 
 /// Each key that the documentation says is in effect stands in a line of a test above.

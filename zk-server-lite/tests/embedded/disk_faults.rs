@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::failing_disk::{Call, FailingDisk, Role};
+use crate::failing_disk::{FailingDisk, FileKind, FileOp};
 use bytes::Bytes;
 use testkit::raw::{self, RawConnection, create, four_letter};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
@@ -19,12 +19,12 @@ use zk_server_lite::storage::memory::CrashMode;
 use zk_server_lite::{Failure, ServerConfig, StartError, ZkServer};
 
 /// A server's directory on a disk that fails. Its lock is a real file.
-struct DataDirectory {
+struct TestDataDir {
     runtime: Runtime,
     dir: tempfile::TempDir,
 }
 
-impl DataDirectory {
+impl TestDataDir {
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -37,13 +37,13 @@ impl DataDirectory {
     fn try_start(
         &self,
         disk: &FailingDisk,
-        change: impl FnOnce(&mut ServerConfig),
+        configure: impl FnOnce(&mut ServerConfig),
     ) -> Result<ZkServer, StartError> {
         let builder = ZkServer::builder()
             .data_dir(self.dir.path())
             // Zero-filling ahead would fail or be held in the log's stead.
             .configure(|config| config.pre_alloc_kb = 0)
-            .configure(change)
+            .configure(configure)
             .on_disk(Arc::new(disk.clone()));
         self.runtime.block_on(builder.start())
     }
@@ -65,28 +65,28 @@ impl DataDirectory {
         failure.expect("a reason")
     }
 
-    fn names(&self, disk: &FailingDisk, start: &str) -> Vec<String> {
-        let mut names = disk.list(&self.dir.path().join("version-2")).unwrap();
-        names.retain(|name| name.starts_with(start));
-        names
+    fn file_names(&self, disk: &FailingDisk, prefix: &str) -> Vec<String> {
+        let mut file_names = disk.list(&self.dir.path().join("version-2")).unwrap();
+        file_names.retain(|name| name.starts_with(prefix));
+        file_names
     }
 
     /// Starts on what each crash left, and asks.
-    fn after(
+    fn check_after_crashes(
         &self,
         crashes: Vec<(CrashMode, FailingDisk)>,
-        ask: impl Fn(CrashMode, &mut RawConnection),
+        check: impl Fn(CrashMode, &mut RawConnection),
     ) {
         for (crash, disk) in crashes {
             let server = self.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
-            ask(crash, &mut client);
+            check(crash, &mut client);
         }
     }
 }
 
 /// What every crash of this moment leaves.
-fn every_crash(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
+fn crash_states(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
     let crashes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
     let crashes = crashes.chain((0..12).map(CrashMode::Tear));
     crashes.map(|crash| (crash, disk.crash(crash))).collect()
@@ -100,7 +100,7 @@ fn get(path: &str) -> PathWatchRequest<'_> {
 }
 
 /// Two nodes or none.
-fn pair() -> MultiRequest<'static> {
+fn create_pair() -> MultiRequest<'static> {
     MultiRequest {
         ops: vec![
             MultiOp::Create(create("/pair-one", b"1", 0)),
@@ -110,10 +110,10 @@ fn pair() -> MultiRequest<'static> {
 }
 
 /// Sends writes that cannot become durable; nothing but the end of the connection may come back.
-fn write_in_vain(client: &mut RawConnection) {
+fn assert_writes_unacknowledged(client: &mut RawConnection) {
     // At once: the server may be gone before a second piece arrives.
     let mut frames = raw::request(Xid(101), OpCode::CREATE, &create("/lost", b"x", 0));
-    frames.unsplit(raw::request(Xid(102), OpCode::MULTI, &pair()));
+    frames.unsplit(raw::request(Xid(102), OpCode::MULTI, &create_pair()));
     // Waits behind them, as it must see them.
     frames.unsplit(raw::request(Xid(103), OpCode::GET_DATA, &get("/kept")));
     client.send_bytes(&frames).unwrap();
@@ -122,16 +122,16 @@ fn write_in_vain(client: &mut RawConnection) {
 
 fn mntr(address: SocketAddr, key: &str) -> u64 {
     let text = four_letter(address, "mntr").unwrap();
-    let start = format!("zk_{key}\t");
-    let value = text.lines().find_map(|line| line.strip_prefix(&start));
+    let prefix = format!("zk_{key}\t");
+    let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
     value.expect(key).parse().unwrap()
 }
 
 /// A failing call of the log: from the client's success before it to what is found after every way to come back.
-fn the_log_fails(call: Call, error: io::ErrorKind, force_sync: bool) {
-    let place = DataDirectory::new();
+fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place
+    let server = data_dir
         .try_start(&disk, |config| config.force_sync = force_sync)
         .unwrap();
     let address = server.addr().unwrap();
@@ -150,10 +150,10 @@ fn the_log_fails(call: Call, error: io::ErrorKind, force_sync: bool) {
         assert_eq!(reply.body[..7], *b"\0\0\0\x03two");
         assert_eq!(reader.reply().unwrap().header.err, ErrorCode::NO_NODE);
     }
-    disk.fail(Role::Log, call, error, 1);
-    write_in_vain(&mut client);
+    disk.fail(FileKind::Log, op, error, 1);
+    assert_writes_unacknowledged(&mut client);
     reader.expect_closed();
-    let failure = place.wait_for_failure(server);
+    let failure = data_dir.wait_for_failure(server);
     let Failure::Disk(text) = &failure else {
         panic!("{failure}");
     };
@@ -162,22 +162,26 @@ fn the_log_fails(call: Call, error: io::ErrorKind, force_sync: bool) {
         text.contains("version-2/log.1") && text.contains(&reason),
         "it says what, where and why: {text}"
     );
-    assert_eq!(disk.failures(), 1, "and nothing was tried again");
+    assert_eq!(disk.failure_count(), 1, "and nothing was tried again");
 
     // What a crash finds: all that was acknowledged, and of the rest whole transactions.
     if force_sync {
-        place.after(every_crash(&disk), |cut, client| {
-            assert_eq!(client.get("/kept").as_deref(), Some(&b"two"[..]), "{cut:?}");
-            let whole = (client.get("/pair-one"), client.get("/pair-two"));
-            assert_eq!(whole.0.is_some(), whole.1.is_some(), "{cut:?}");
+        data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
+            assert_eq!(
+                client.get("/kept").as_deref(),
+                Some(&b"two"[..]),
+                "{crash:?}"
+            );
+            let pair = (client.get("/pair-one"), client.get("/pair-two"));
+            assert_eq!(pair.0.is_some(), pair.1.is_some(), "{crash:?}");
             assert!(
-                whole.0.is_none() || client.get("/lost").is_some(),
-                "{cut:?}"
+                pair.0.is_none() || client.get("/lost").is_some(),
+                "{crash:?}"
             );
         });
     }
     // The same directory, as the next process finds it.
-    let server = place.start(&disk);
+    let server = data_dir.start(&disk);
     let address = server.addr().unwrap();
     let mut client = RawConnection::open(address).unwrap();
     assert!(
@@ -192,75 +196,79 @@ fn the_log_fails(call: Call, error: io::ErrorKind, force_sync: bool) {
         client.get("/pair-one").is_some(),
         client.get("/pair-two").is_some()
     );
-    let seen = client.get("/lost").is_some();
+    let was_recovered = client.get("/lost").is_some();
     assert_eq!(client.create("/after", b"", 0), ErrorCode::OK);
     drop(server);
     // What it has shown and acknowledged since rests on nothing that was never forced.
-    place.after(every_crash(&disk), |cut, client| {
-        assert_eq!(client.get("/kept").as_deref(), Some(&b"two"[..]), "{cut:?}");
-        assert_eq!(client.get("/lost").is_some(), seen, "{cut:?}");
-        assert!(client.get("/after").is_some(), "{cut:?}");
+    data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
+        assert_eq!(
+            client.get("/kept").as_deref(),
+            Some(&b"two"[..]),
+            "{crash:?}"
+        );
+        assert_eq!(client.get("/lost").is_some(), was_recovered, "{crash:?}");
+        assert!(client.get("/after").is_some(), "{crash:?}");
     });
 }
 
 #[test]
-fn fs_d7_a_force_that_fails_acknowledges_nothing_and_ends_the_server() {
-    the_log_fails(Call::Force, io::ErrorKind::Other, true);
+fn fs_d7_log_fsync_failure_stops_server_without_acknowledging() {
+    check_log_failure(FileOp::Fsync, io::ErrorKind::Other, true);
 }
 
 #[test]
-fn fs_d7_a_write_that_fails_acknowledges_nothing_and_ends_the_server() {
-    the_log_fails(Call::Write, io::ErrorKind::Other, true);
+fn fs_d7_log_write_failure_stops_server_without_acknowledging() {
+    check_log_failure(FileOp::Write, io::ErrorKind::Other, true);
 }
 
 #[test]
-fn fs_d7_a_write_that_fails_ends_a_server_that_does_not_force_too() {
-    the_log_fails(Call::Write, io::ErrorKind::Other, false);
+fn fs_d7_log_write_failure_stops_server_with_force_sync_disabled() {
+    check_log_failure(FileOp::Write, io::ErrorKind::Other, false);
 }
 
 #[test]
-fn fs_d8_a_disk_that_fills_under_the_log_acknowledges_nothing_and_ends_the_server() {
-    the_log_fails(Call::Write, io::ErrorKind::StorageFull, true);
+fn fs_d8_full_disk_on_log_write_stops_server_without_acknowledging() {
+    check_log_failure(FileOp::Write, io::ErrorKind::StorageFull, true);
 }
 
 #[test]
-fn fs_d7_nothing_is_seen_of_a_write_whose_force_is_under_way_or_failed() {
-    let place = DataDirectory::new();
+fn fs_d7_write_is_invisible_while_its_fsync_is_pending_or_failed() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place.start(&disk);
+    let server = data_dir.start(&disk);
     let address = server.addr().unwrap();
     let (mut writer, _) = RawConnection::session(address, 10_000).unwrap();
     assert_eq!(writer.create("/kept", b"one", 0), ErrorCode::OK);
     let (mut reader, _) = RawConnection::session(address, 10_000).unwrap();
-    disk.hold(Role::Log, Call::Force);
+    disk.stall(FileKind::Log, FileOp::Fsync);
     writer
         .send(OpCode::CREATE, &create("/lost", b"", 0))
         .unwrap();
-    disk.wait_until_held();
+    disk.wait_until_stalled();
     for _ in 0..20 {
         assert_eq!(reader.get("/lost"), None);
         assert_eq!(reader.get("/kept").as_deref(), Some(&b"one"[..]));
     }
-    disk.fail(Role::Log, Call::Force, io::ErrorKind::Other, 1);
-    disk.release();
+    disk.fail(FileKind::Log, FileOp::Fsync, io::ErrorKind::Other, 1);
+    disk.resume();
     assert!(writer.reply().is_none());
     reader.expect_closed();
-    place.wait_for_failure(server);
+    data_dir.wait_for_failure(server);
 }
 
 #[test]
-fn fs_d8_a_log_that_fills_the_disk_comes_back_with_all_that_was_acknowledged() {
-    let place = DataDirectory::new();
+fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place.start(&disk);
+    let server = data_dir.start(&disk);
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     assert_eq!(client.create("/n", b"", 0), ErrorCode::OK);
     // Room for some writes, not for all: where it ends is wherever an entry happens to be.
-    let used: usize = place
-        .names(&disk, "")
+    let used: usize = data_dir
+        .file_names(&disk, "")
         .iter()
         .map(|name| {
-            let path = place.dir.path().join("version-2").join(name);
+            let path = data_dir.dir.path().join("version-2").join(name);
             disk.memory.content(&path).unwrap().len()
         })
         .sum();
@@ -276,19 +284,19 @@ fn fs_d8_a_log_that_fills_the_disk_comes_back_with_all_that_was_acknowledged() {
         acknowledged += 1;
     }
     assert!((10..50).contains(&acknowledged), "{acknowledged}");
-    let failure = place.wait_for_failure(server);
-    let full = io::Error::from(io::ErrorKind::StorageFull).to_string();
-    assert!(failure.to_string().contains(&full), "{failure}");
+    let failure = data_dir.wait_for_failure(server);
+    let disk_full = io::Error::from(io::ErrorKind::StorageFull).to_string();
+    assert!(failure.to_string().contains(&disk_full), "{failure}");
     let has_all = |client: &mut RawConnection| {
         (0..acknowledged).all(|number| client.get(&format!("/n/{number}")).is_some())
     };
-    place.after(every_crash(&disk), |cut, client| {
-        assert!(has_all(client), "{cut:?}")
+    data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
+        assert!(has_all(client), "{crash:?}")
     });
 
     // Still full: a start that has to write (here the session of its first client) ends the same way.
     disk.memory.set_capacity(Some(0));
-    let server = place.start(&disk);
+    let server = data_dir.start(&disk);
     let mut client = RawConnection::open(server.addr().unwrap()).unwrap();
     client
         .send_bytes(&raw::frame(&zk_proto::session::ConnectRequest {
@@ -297,79 +305,94 @@ fn fs_d8_a_log_that_fills_the_disk_comes_back_with_all_that_was_acknowledged() {
         }))
         .unwrap();
     assert!(client.reply().is_none(), "no session without a log entry");
-    place.wait_for_failure(server);
+    data_dir.wait_for_failure(server);
     // Room again.
     disk.memory.set_capacity(None);
-    let server = place.start(&disk);
+    let server = data_dir.start(&disk);
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     assert!(has_all(&mut client));
     assert_eq!(client.create("/n/after", b"", 0), ErrorCode::OK);
 }
 
 #[test]
-fn fs_d8_a_new_directory_on_a_full_disk_is_refused_by_name_and_begun_when_there_is_room() {
-    let place = DataDirectory::new();
-    for (role, call) in [
-        (Role::Secret, Call::Create),
-        (Role::Secret, Call::Write),
-        (Role::Secret, Call::Force),
-        (Role::Snapshot, Call::Create),
-        (Role::Snapshot, Call::Write),
-        (Role::Snapshot, Call::Force),
-        (Role::Snapshot, Call::Rename),
+fn fs_d8_first_start_fails_on_full_disk_and_succeeds_once_space_is_free() {
+    let data_dir = TestDataDir::new();
+    for (role, op) in [
+        (FileKind::Secret, FileOp::Create),
+        (FileKind::Secret, FileOp::Write),
+        (FileKind::Secret, FileOp::Fsync),
+        (FileKind::Snapshot, FileOp::Create),
+        (FileKind::Snapshot, FileOp::Write),
+        (FileKind::Snapshot, FileOp::Fsync),
+        (FileKind::Snapshot, FileOp::Rename),
     ] {
         let disk = FailingDisk::default();
-        disk.fail(role, call, io::ErrorKind::StorageFull, 1);
-        let error = place.try_start(&disk, |_| ()).unwrap_err();
-        assert_eq!(disk.failures(), 1, "{role:?} {call:?}");
+        disk.fail(role, op, io::ErrorKind::StorageFull, 1);
+        let error = data_dir.try_start(&disk, |_| ()).unwrap_err();
+        assert_eq!(disk.failure_count(), 1, "{role:?} {op:?}");
         assert!(matches!(error, StartError::Storage(_)), "{error}");
         let text = error.to_string();
-        let full = io::Error::from(io::ErrorKind::StorageFull).to_string();
-        assert!(text.contains(&full) && text.contains("version-2"), "{text}");
+        let disk_full = io::Error::from(io::ErrorKind::StorageFull).to_string();
+        assert!(
+            text.contains(&disk_full) && text.contains("version-2"),
+            "{text}"
+        );
         assert!(error.source().is_none(), "the text has it all");
         for disk in [disk.crash(CrashMode::LoseAll), disk] {
-            let server = place.start(&disk);
+            let server = data_dir.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
             assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
-            assert_eq!(place.names(&disk, "next-"), [""; 0], "{role:?} {call:?}");
+            assert_eq!(
+                data_dir.file_names(&disk, "next-"),
+                [""; 0],
+                "{role:?} {op:?}"
+            );
         }
     }
 }
 
 #[test]
-fn fs_d8_a_snapshot_that_fails_is_reported_tried_again_and_loses_nothing() {
-    for call in [Call::Create, Call::Write, Call::Force, Call::Rename] {
-        let place = DataDirectory::new();
+fn fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss() {
+    for op in [FileOp::Create, FileOp::Write, FileOp::Fsync, FileOp::Rename] {
+        let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();
-        let server = place
+        let server = data_dir
             .try_start(&disk, |config| config.snap_count = 10)
             .unwrap();
         let address = server.addr().unwrap();
         let (mut client, _) = RawConnection::session(address, 10_000).unwrap();
-        disk.fail(Role::Snapshot, call, io::ErrorKind::StorageFull, usize::MAX);
-        let mut made = 0;
+        disk.fail(
+            FileKind::Snapshot,
+            op,
+            io::ErrorKind::StorageFull,
+            usize::MAX,
+        );
+        let mut created = 0;
         wait_until("two snapshots fail", || {
-            let path = format!("/n{made}");
+            let path = format!("/n{created}");
             assert_eq!(client.create(&path, b"x", 0), ErrorCode::OK);
-            made += 1;
+            created += 1;
             mntr(address, "snapshot_error_count") >= 2
         });
-        assert_eq!(place.names(&disk, "snapshot."), ["snapshot.0"]);
-        assert_eq!(place.names(&disk, "next-snapshot"), [""; 0]);
-        let (without, made_without) = (every_crash(&disk), made);
-        disk.heal();
+        assert_eq!(data_dir.file_names(&disk, "snapshot."), ["snapshot.0"]);
+        assert_eq!(data_dir.file_names(&disk, "next-snapshot"), [""; 0]);
+        let (before_snapshot, created_before_snapshot) = (crash_states(&disk), created);
+        disk.clear_failures();
         wait_until("the next one succeeds", || {
-            let path = format!("/n{made}");
+            let path = format!("/n{created}");
             assert_eq!(client.create(&path, b"x", 0), ErrorCode::OK);
-            made += 1;
-            place.names(&disk, "snapshot.").len() > 1
+            created += 1;
+            data_dir.file_names(&disk, "snapshot.").len() > 1
         });
         drop(server);
-        for (crashes, made) in [(without, made_without), (every_crash(&disk), made)] {
-            place.after(crashes, |cut, client| {
-                for number in 0..made {
-                    let there = client.get(&format!("/n{number}")).is_some();
-                    assert!(there, "{call:?} {cut:?} {number}");
+        for (crashes, created) in [
+            (before_snapshot, created_before_snapshot),
+            (crash_states(&disk), created),
+        ] {
+            data_dir.check_after_crashes(crashes, |crash, client| {
+                for number in 0..created {
+                    let exists = client.get(&format!("/n{number}")).is_some();
+                    assert!(exists, "{op:?} {crash:?} {number}");
                 }
             });
         }
@@ -377,10 +400,10 @@ fn fs_d8_a_snapshot_that_fails_is_reported_tried_again_and_loses_nothing() {
 }
 
 #[test]
-fn fs_d9_a_slow_force_delays_its_writes_and_neither_reads_nor_pings_nor_sessions() {
-    let place = DataDirectory::new();
+fn fs_d9_slow_fsync_does_not_block_other_readers_or_expire_sessions() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place
+    let server = data_dir
         .try_start(&disk, |config| {
             config.tick_ms = 50;
             config.min_session_timeout = Some(100);
@@ -388,29 +411,32 @@ fn fs_d9_a_slow_force_delays_its_writes_and_neither_reads_nor_pings_nor_sessions
         })
         .unwrap();
     let address = server.addr().unwrap();
-    let (mut writer, wrote) = RawConnection::session(address, 3000).unwrap();
-    let (mut reader, read) = RawConnection::session(address, 3000).unwrap();
+    let (mut writer, writer_session) = RawConnection::session(address, 3000).unwrap();
+    let (mut reader, reader_session) = RawConnection::session(address, 3000).unwrap();
     assert_eq!(reader.create("/e", b"one", 1), ErrorCode::OK);
-    disk.hold(Role::Log, Call::Force);
+    disk.stall(FileKind::Log, FileOp::Fsync);
     let xid = writer
         .send(OpCode::CREATE, &create("/slow", b"", 1))
         .unwrap();
-    disk.wait_until_held();
+    disk.wait_until_stalled();
     // Longer than both sessions may be silent; that it lasts is what is tested.
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let mut pings = 0;
-    while begun.elapsed() < Duration::from_millis(4500) {
+    while started_at.elapsed() < Duration::from_millis(4500) {
         reader.ping();
         assert_eq!(reader.get("/e").as_deref(), Some(&b"one"[..]));
         assert_eq!(reader.get("/slow"), None);
         // Its answer waits behind the write; the ping itself counts.
-        if begun.elapsed() > Duration::from_millis(50) * pings {
+        if started_at.elapsed() > Duration::from_millis(50) * pings {
             writer.send_bytes(&raw::ping()).unwrap();
             pings += 1;
         }
     }
-    assert_eq!(server.sessions(), [wrote.session_id, read.session_id]);
-    disk.release();
+    assert_eq!(
+        server.sessions(),
+        [writer_session.session_id, reader_session.session_id]
+    );
+    disk.resume();
     let reply = writer.reply().unwrap();
     assert_eq!((reply.header.xid, reply.header.err), (xid, ErrorCode::OK));
     assert_eq!(reader.get("/slow").as_deref(), Some(&b""[..]));
@@ -418,10 +444,10 @@ fn fs_d9_a_slow_force_delays_its_writes_and_neither_reads_nor_pings_nor_sessions
 }
 
 #[test]
-fn fs_d9_a_session_that_is_not_read_because_the_disk_is_slow_does_not_expire() {
-    let place = DataDirectory::new();
+fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place
+    let server = data_dir
         .try_start(&disk, |config| {
             config.tick_ms = 50;
             config.min_session_timeout = Some(100);
@@ -430,12 +456,12 @@ fn fs_d9_a_session_that_is_not_read_because_the_disk_is_slow_does_not_expire() {
         })
         .unwrap();
     let address = server.addr().unwrap();
-    let (mut writer, wrote) = RawConnection::session(address, 3000).unwrap();
-    let (mut idle, idled) = RawConnection::session(address, 3000).unwrap();
-    let (mut reader, read) = RawConnection::session(address, 3000).unwrap();
+    let (mut writer, writer_session) = RawConnection::session(address, 3000).unwrap();
+    let (mut idle, idle_session) = RawConnection::session(address, 3000).unwrap();
+    let (mut reader, reader_session) = RawConnection::session(address, 3000).unwrap();
     assert_eq!(writer.create("/e", b"", 1), ErrorCode::OK);
     idle.ping();
-    disk.hold(Role::Log, Call::Force);
+    disk.stall(FileKind::Log, FileOp::Fsync);
     // More than may be in process: nothing of this connection is read any more, its pings included.
     let mut frames = bytes::BytesMut::new();
     for number in 0..20 {
@@ -446,16 +472,16 @@ fn fs_d9_a_session_that_is_not_read_because_the_disk_is_slow_does_not_expire() {
     wait_until("as many as may be are in process", || {
         mntr(address, "outstanding_requests") == 11
     });
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let mut pings = 0;
-    while begun.elapsed() < Duration::from_millis(4500) {
+    while started_at.elapsed() < Duration::from_millis(4500) {
         reader.ping();
-        if begun.elapsed() > Duration::from_millis(50) * pings {
+        if started_at.elapsed() > Duration::from_millis(50) * pings {
             writer.send_bytes(&raw::ping()).unwrap();
             pings += 1;
         }
     }
-    disk.release();
+    disk.resume();
     for number in 0..20 {
         let reply = writer.reply().unwrap();
         assert_eq!(reply.header.xid.0, number + 100);
@@ -466,28 +492,31 @@ fn fs_d9_a_session_that_is_not_read_because_the_disk_is_slow_does_not_expire() {
         reader.ping();
         writer.send_bytes(&raw::ping()).unwrap();
         writer.reply().unwrap();
-        !server.sessions().contains(&idled.session_id)
+        !server.sessions().contains(&idle_session.session_id)
     });
-    assert_eq!(server.sessions(), [wrote.session_id, read.session_id]);
+    assert_eq!(
+        server.sessions(),
+        [writer_session.session_id, reader_session.session_id]
+    );
     assert!(reader.get("/e").is_some());
 }
 
 /// Two groups of writes. The force of the first stands still, and the others wait for the log thread. Both connections have a read
 /// behind their write.
-struct TwoGroups {
+struct PendingBatches {
     server: ZkServer,
     first: RawConnection,
     second: RawConnection,
 }
 
-impl TwoGroups {
-    fn begin(place: &DataDirectory, disk: &FailingDisk) -> Self {
-        let server = place.start(disk);
+impl PendingBatches {
+    fn start(data_dir: &TestDataDir, disk: &FailingDisk) -> Self {
+        let server = data_dir.start(disk);
         let address = server.addr().unwrap();
         let (mut first, _) = RawConnection::session(address, 10_000).unwrap();
         let (mut second, _) = RawConnection::session(address, 10_000).unwrap();
         assert_eq!(first.create("/n", b"none", 0), ErrorCode::OK);
-        disk.hold(Role::Log, Call::Force);
+        disk.stall(FileKind::Log, FileOp::Fsync);
         for (client, data) in [(&mut first, b"one"), (&mut second, b"two")] {
             let set = SetDataRequest {
                 path: "/n".into(),
@@ -501,7 +530,7 @@ impl TwoGroups {
             wait_until("the write is with the log", || {
                 mntr(address, "outstanding_requests") > before
             });
-            disk.wait_until_held();
+            disk.wait_until_stalled();
         }
         Self {
             server,
@@ -513,7 +542,7 @@ impl TwoGroups {
 
 /// Both answers, which have to show this data.
 #[track_caller]
-fn expect_answers(client: &mut RawConnection, data: &[u8]) {
+fn expect_replies(client: &mut RawConnection, data: &[u8]) {
     for xid in [101, 102] {
         let reply = client.reply().expect("an answer");
         assert_eq!(
@@ -527,133 +556,133 @@ fn expect_answers(client: &mut RawConnection, data: &[u8]) {
 }
 
 #[test]
-fn fs_d9_writes_that_are_forced_are_answered_while_the_next_are_written() {
-    for held in [Call::Write, Call::Force] {
-        let place = DataDirectory::new();
+fn fs_d9_fsynced_batch_is_acknowledged_while_next_batch_is_stalled() {
+    for stalled_op in [FileOp::Write, FileOp::Fsync] {
+        let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();
-        let mut two = TwoGroups::begin(&place, &disk);
-        if held == Call::Write {
-            disk.hold_instead(Role::Log, held);
+        let mut batches = PendingBatches::start(&data_dir, &disk);
+        if stalled_op == FileOp::Write {
+            disk.switch_stall(FileKind::Log, stalled_op);
         } else {
-            disk.hold_next(Role::Log, held);
+            disk.stall_next(FileKind::Log, stalled_op);
         }
-        expect_answers(&mut two.first, b"one");
-        disk.wait_until_held();
+        expect_replies(&mut batches.first, b"one");
+        disk.wait_until_stalled();
         // Nothing is said or shown of what is not forced yet, and a crash loses nothing else.
-        assert!(two.second.is_silent().unwrap());
-        assert_eq!(two.first.get("/n").as_deref(), Some(&b"one"[..]));
-        let crashes = every_crash(&disk);
-        disk.release();
-        expect_answers(&mut two.second, b"two");
-        drop(two.server);
-        place.after(crashes, |cut, client| {
+        assert!(batches.second.is_silent().unwrap());
+        assert_eq!(batches.first.get("/n").as_deref(), Some(&b"one"[..]));
+        let crashes = crash_states(&disk);
+        disk.resume();
+        expect_replies(&mut batches.second, b"two");
+        drop(batches.server);
+        data_dir.check_after_crashes(crashes, |crash, client| {
             let data = client.get("/n").unwrap();
             assert!(
                 [&b"one"[..], b"two"].contains(&&data[..]),
-                "{cut:?} {data:?}"
+                "{crash:?} {data:?}"
             );
         });
     }
 }
 
 #[test]
-fn fs_d7_writes_that_are_forced_are_answered_though_the_next_fail() {
+fn fs_d7_fsynced_batch_is_acknowledged_when_next_batch_fails() {
     // Whoever answers them and whoever ends the server run at the same time.
     for _ in 0..30 {
-        let place = DataDirectory::new();
+        let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();
-        let mut two = TwoGroups::begin(&place, &disk);
-        disk.fail(Role::Log, Call::Write, io::ErrorKind::Other, 1);
-        disk.release();
-        expect_answers(&mut two.first, b"one");
+        let mut batches = PendingBatches::start(&data_dir, &disk);
+        disk.fail(FileKind::Log, FileOp::Write, io::ErrorKind::Other, 1);
+        disk.resume();
+        expect_replies(&mut batches.first, b"one");
         assert!(
-            two.second.reply().is_none(),
+            batches.second.reply().is_none(),
             "an unforced write was answered"
         );
-        place.wait_for_failure(two.server);
+        data_dir.wait_for_failure(batches.server);
     }
 }
 
 #[test]
-fn fs_d9_a_stop_answers_all_that_waits_for_the_disk() {
-    let place = DataDirectory::new();
+fn fs_d9_graceful_stop_replies_to_requests_waiting_for_disk() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let mut two = TwoGroups::begin(&place, &disk);
-    let stopping = std::thread::spawn(move || drop(two.server));
-    disk.release();
-    expect_answers(&mut two.first, b"one");
-    expect_answers(&mut two.second, b"two");
+    let mut batches = PendingBatches::start(&data_dir, &disk);
+    let stopping = std::thread::spawn(move || drop(batches.server));
+    disk.resume();
+    expect_replies(&mut batches.first, b"one");
+    expect_replies(&mut batches.second, b"two");
     stopping.join().unwrap();
 }
 
 #[test]
-fn fs_d9_a_frozen_server_leaves_forced_writes_for_later_and_a_crash_answers_none() {
+fn fs_d9_paused_server_replies_to_fsynced_writes_on_resume_not_on_crash() {
     for crash in [false, true] {
-        let place = DataDirectory::new();
+        let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();
-        let mut two = TwoGroups::begin(&place, &disk);
-        let frozen = two.server.pause();
-        place.runtime.block_on(frozen.wait());
-        disk.release();
-        assert!(two.first.is_silent().unwrap());
+        let mut batches = PendingBatches::start(&data_dir, &disk);
+        let paused = batches.server.pause();
+        data_dir.runtime.block_on(paused.wait());
+        disk.resume();
+        assert!(batches.first.is_silent().unwrap());
         if crash {
-            place.runtime.block_on(two.server.crash());
-            assert!(two.first.reply().is_none(), "answered after the crash");
-            assert!(two.second.reply().is_none(), "answered after the crash");
-            let server = place.start(&disk);
+            data_dir.runtime.block_on(batches.server.crash());
+            assert!(batches.first.reply().is_none(), "answered after the crash");
+            assert!(batches.second.reply().is_none(), "answered after the crash");
+            let server = data_dir.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
             assert_eq!(client.get("/n").as_deref(), Some(&b"one"[..]));
         } else {
-            two.server.resume();
-            expect_answers(&mut two.first, b"one");
-            expect_answers(&mut two.second, b"two");
+            batches.server.resume();
+            expect_replies(&mut batches.first, b"one");
+            expect_replies(&mut batches.second, b"two");
         }
     }
 }
 
 #[test]
-fn fs_d9_a_slow_snapshot_delays_nobody() {
-    let place = DataDirectory::new();
+fn fs_d9_slow_snapshot_does_not_block_writes() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place
+    let server = data_dir
         .try_start(&disk, |config| config.snap_count = 10)
         .unwrap();
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
-    disk.hold(Role::Snapshot, Call::Force);
+    disk.stall(FileKind::Snapshot, FileOp::Fsync);
     for number in 0..200 {
         let path = format!("/n{number}");
         assert_eq!(client.create(&path, b"", 0), ErrorCode::OK);
     }
-    disk.wait_until_held();
-    assert_eq!(place.names(&disk, "snapshot."), ["snapshot.0"]);
-    disk.release();
+    disk.wait_until_stalled();
+    assert_eq!(data_dir.file_names(&disk, "snapshot."), ["snapshot.0"]);
+    disk.resume();
     wait_until("it is written", || {
-        place.names(&disk, "snapshot.").len() == 2
+        data_dir.file_names(&disk, "snapshot.").len() == 2
     });
 }
 
 #[test]
-fn fs_d10_a_stop_while_a_snapshot_is_written_leaves_nothing_of_it() {
-    let place = DataDirectory::new();
+fn fs_d10_interrupted_snapshot_leaves_no_temp_file_after_restart() {
+    let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
-    let server = place
+    let server = data_dir
         .try_start(&disk, |config| config.snap_count = 10)
         .unwrap();
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
-    disk.hold(Role::Snapshot, Call::Write);
+    disk.stall(FileKind::Snapshot, FileOp::Write);
     for number in 0..20 {
         let path = format!("/n{number}");
         assert_eq!(client.create(&path, b"", 0), ErrorCode::OK);
     }
-    disk.wait_until_held();
+    disk.wait_until_stalled();
     let torn = disk.crash(CrashMode::KeepAll);
     let stopping = std::thread::spawn(move || drop(server));
-    disk.release();
+    disk.resume();
     stopping.join().unwrap();
     client.expect_closed();
     for disk in [disk, torn] {
-        let server = place.start(&disk);
-        assert_eq!(place.names(&disk, "next-"), [""; 0]);
+        let server = data_dir.start(&disk);
+        assert_eq!(data_dir.file_names(&disk, "next-"), [""; 0]);
         let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
         for number in 0..20 {
             assert!(client.get(&format!("/n{number}")).is_some());

@@ -13,15 +13,15 @@ use testkit::wait::WAIT_TIMEOUT;
 
 /// What a file is for, by its name when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum FileKind {
     Log,
     Snapshot,
     /// The session secret.
     Secret,
 }
 
-impl Role {
-    fn of(path: &Path) -> Option<Self> {
+impl FileKind {
+    fn from_path(path: &Path) -> Option<Self> {
         let name = path.file_name()?.to_str()?;
         if name.starts_with("log.") || name.starts_with("next-log.") {
             Some(Self::Log)
@@ -37,41 +37,41 @@ impl Role {
 
 /// What is done to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Call {
+pub(crate) enum FileOp {
     Create,
     /// Half of the bytes arrive.
     Write,
     /// What it covers is lost for good, though the next one succeeds: as on Linux.
-    Force,
+    Fsync,
     Rename,
     Remove,
 }
 
 #[derive(Debug)]
-struct Rule {
-    role: Role,
-    call: Call,
+struct FailureRule {
+    kind: FileKind,
+    op: FileOp,
     error: io::ErrorKind,
     /// How many calls fail; then the disk works again.
     times: usize,
 }
 
 #[derive(Debug, Default)]
-struct Rules {
-    failing: Vec<Rule>,
-    held: Option<(Role, Call)>,
+struct FaultState {
+    failure_rules: Vec<FailureRule>,
+    stall_on: Option<(FileKind, FileOp)>,
     /// Calls of that kind that still pass.
-    passing: usize,
+    skip: usize,
     /// Calls that stand still now.
-    waiting: usize,
+    stalled: usize,
     /// How many of them go on all the same.
-    let_go: usize,
-    failed: usize,
+    permits: usize,
+    failure_count: usize,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    rules: Mutex<Rules>,
+    state: Mutex<FaultState>,
     changed: Condvar,
 }
 
@@ -84,65 +84,65 @@ pub(crate) struct FailingDisk {
 
 impl FailingDisk {
     /// The next so many calls of this kind fail.
-    pub(crate) fn fail(&self, role: Role, call: Call, error: io::ErrorKind, times: usize) {
-        self.shared.rules().failing.push(Rule {
-            role,
-            call,
+    pub(crate) fn fail(&self, kind: FileKind, op: FileOp, error: io::ErrorKind, times: usize) {
+        self.shared.state().failure_rules.push(FailureRule {
+            kind,
+            op,
             error,
             times,
         });
     }
 
     /// The disk works again.
-    pub(crate) fn heal(&self) {
-        self.shared.rules().failing.clear();
+    pub(crate) fn clear_failures(&self) {
+        self.shared.state().failure_rules.clear();
     }
 
-    /// Calls of this kind stand still until [`release`](Self::release).
-    pub(crate) fn hold(&self, role: Role, call: Call) {
-        self.hold_after(0, role, call);
+    /// Calls of this kind stand still until [`resume`](Self::resume).
+    pub(crate) fn stall(&self, kind: FileKind, op: FileOp) {
+        self.stall_after(0, kind, op);
     }
 
-    /// As [`hold`](Self::hold), after so many have passed.
-    pub(crate) fn hold_after(&self, passing: usize, role: Role, call: Call) {
-        let mut rules = self.shared.rules();
-        rules.held = Some((role, call));
-        rules.passing = passing;
+    /// As [`stall`](Self::stall), after so many have passed.
+    pub(crate) fn stall_after(&self, skip: usize, kind: FileKind, op: FileOp) {
+        let mut state = self.shared.state();
+        state.stall_on = Some((kind, op));
+        state.skip = skip;
     }
 
     /// Lets the calls go on that stand still, and holds those of another kind.
-    pub(crate) fn hold_instead(&self, role: Role, call: Call) {
-        self.hold(role, call);
+    pub(crate) fn switch_stall(&self, kind: FileKind, op: FileOp) {
+        self.stall(kind, op);
         self.shared.changed.notify_all();
     }
 
     /// Lets the one call go on that stands still, and holds the next of its kind.
-    pub(crate) fn hold_next(&self, role: Role, call: Call) {
-        let mut rules = self.shared.rules();
-        rules.let_go = rules.waiting;
-        rules.held = Some((role, call));
+    pub(crate) fn stall_next(&self, kind: FileKind, op: FileOp) {
+        let mut state = self.shared.state();
+        state.permits = state.stalled;
+        state.stall_on = Some((kind, op));
         self.shared.changed.notify_all();
     }
 
-    pub(crate) fn release(&self) {
-        self.shared.rules().held = None;
+    pub(crate) fn resume(&self) {
+        self.shared.state().stall_on = None;
         self.shared.changed.notify_all();
     }
 
     /// Waits until a call stands still.
-    pub(crate) fn wait_until_held(&self) {
-        let rules = self.shared.rules();
+    pub(crate) fn wait_until_stalled(&self) {
+        let state = self.shared.state();
         let waited = self
             .shared
             .changed
-            .wait_timeout_while(rules, WAIT_TIMEOUT, |rules| rules.waiting == 0)
+            .wait_timeout_while(state, WAIT_TIMEOUT, |state| state.stalled == 0)
             .unwrap();
         assert!(!waited.1.timed_out(), "nothing reached the disk");
     }
 
     /// How many calls failed.
-    pub(crate) fn failures(&self) -> usize {
-        self.shared.rules().failed
+    pub(crate) fn failure_count(&self) -> usize {
+        self.shared.state().failure_count
     }
 
     /// What a crash leaves, on a disk that works.
@@ -156,45 +156,45 @@ impl FailingDisk {
     fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         Arc::new(FailingFile {
             disk: self.clone(),
-            role: Role::of(path),
+            kind: FileKind::from_path(path),
             file,
         })
     }
 }
 
 impl Shared {
-    fn rules(&self) -> MutexGuard<'_, Rules> {
-        self.rules.lock().unwrap()
+    fn state(&self) -> MutexGuard<'_, FaultState> {
+        self.state.lock().unwrap()
     }
 
     /// Stands still if it is to; then says whether to fail.
-    fn check(&self, role: Option<Role>, call: Call) -> io::Result<()> {
-        let Some(role) = role else { return Ok(()) };
-        let mut rules = self.rules();
-        if rules.held == Some((role, call)) && rules.passing > 0 {
-            rules.passing -= 1;
-        } else if rules.held == Some((role, call)) {
-            rules.waiting += 1;
+    fn check(&self, kind: Option<FileKind>, op: FileOp) -> io::Result<()> {
+        let Some(kind) = kind else { return Ok(()) };
+        let mut state = self.state();
+        if state.stall_on == Some((kind, op)) && state.skip > 0 {
+            state.skip -= 1;
+        } else if state.stall_on == Some((kind, op)) {
+            state.stalled += 1;
             self.changed.notify_all();
             // Not for ever: a test that failed meanwhile has to end too.
-            rules = self
+            state = self
                 .changed
-                .wait_timeout_while(rules, WAIT_TIMEOUT, |rules| {
-                    rules.held == Some((role, call)) && rules.let_go == 0
+                .wait_timeout_while(state, WAIT_TIMEOUT, |state| {
+                    state.stall_on == Some((kind, op)) && state.permits == 0
                 })
                 .unwrap()
                 .0;
-            rules.waiting -= 1;
-            rules.let_go = rules.let_go.saturating_sub(1);
+            state.stalled -= 1;
+            state.permits = state.permits.saturating_sub(1);
         }
-        let rule = rules
-            .failing
+        let rule = state
+            .failure_rules
             .iter_mut()
-            .find(|rule| (rule.role, rule.call) == (role, call) && rule.times > 0);
+            .find(|rule| (rule.kind, rule.op) == (kind, op) && rule.times > 0);
         let Some(rule) = rule else { return Ok(()) };
         rule.times -= 1;
         let error = rule.error;
-        rules.failed += 1;
+        state.failure_count += 1;
         Err(error.into())
     }
 }
@@ -213,7 +213,8 @@ impl Disk for FailingDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.shared.check(Role::of(path), Call::Create)?;
+        self.shared
+            .check(FileKind::from_path(path), FileOp::Create)?;
         Ok(self.wrap(path, self.memory.create(path)?))
     }
 
@@ -222,12 +223,14 @@ impl Disk for FailingDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.shared.check(Role::of(from), Call::Rename)?;
+        self.shared
+            .check(FileKind::from_path(from), FileOp::Rename)?;
         self.memory.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.shared.check(Role::of(path), Call::Remove)?;
+        self.shared
+            .check(FileKind::from_path(path), FileOp::Remove)?;
         self.memory.remove(path)
     }
 
@@ -239,7 +242,7 @@ impl Disk for FailingDisk {
 #[derive(Debug)]
 struct FailingFile {
     disk: FailingDisk,
-    role: Option<Role>,
+    kind: Option<FileKind>,
     file: Arc<dyn DiskFile>,
 }
 
@@ -253,7 +256,7 @@ impl DiskFile for FailingFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if let Err(error) = self.disk.shared.check(self.role, Call::Write) {
+        if let Err(error) = self.disk.shared.check(self.kind, FileOp::Write) {
             self.file.write_at(&bytes[..bytes.len() / 2], offset)?;
             return Err(error);
         }
@@ -265,7 +268,7 @@ impl DiskFile for FailingFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if let Err(error) = self.disk.shared.check(self.role, Call::Force) {
+        if let Err(error) = self.disk.shared.check(self.kind, FileOp::Fsync) {
             self.disk.memory.fail_sync_after(0);
             // Drops what it covered.
             let _ = self.file.sync();

@@ -13,29 +13,29 @@ use zk_proto::session::{ConnectResponse, PathWatchRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::{ServerConfig, ZkServer};
 
-fn start(change: impl FnOnce(&mut ServerConfig)) -> ZkServer {
+fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime
-        .block_on(ZkServer::builder().configure(change).start())
+        .block_on(ZkServer::builder().configure(configure).start())
         .unwrap()
 }
 
 /// A session that must notice nothing.
-struct Witness {
+struct Bystander {
     client: RawConnection,
     count: u32,
 }
 
-impl Witness {
+impl Bystander {
     fn new(address: SocketAddr) -> Self {
         let (client, _) = RawConnection::session(address, 10_000).unwrap();
         Self { client, count: 0 }
     }
 
-    fn is_served(&mut self) {
+    fn assert_served(&mut self) {
         self.count += 1;
         let path = format!("/witness{}", self.count);
         assert_eq!(self.client.create(&path, b"fine", 1), ErrorCode::OK);
@@ -44,18 +44,18 @@ impl Witness {
 }
 
 #[test]
-fn fs_m1_lengths_that_no_frame_has_end_the_connection() {
+fn fs_m1_invalid_frame_length_closes_connection() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     for length in [-1, i32::MIN, i32::MAX, 0x10_0000, 0] {
-        let mut first = RawConnection::open(address).unwrap();
-        first.send_bytes(&length.to_be_bytes()).unwrap();
-        first.expect_closed();
+        let mut before_handshake = RawConnection::open(address).unwrap();
+        before_handshake.send_bytes(&length.to_be_bytes()).unwrap();
+        before_handshake.expect_closed();
         if length != 0 {
-            let (mut later, _) = RawConnection::session(address, 5000).unwrap();
-            later.send_bytes(&length.to_be_bytes()).unwrap();
-            later.expect_closed();
+            let (mut after_handshake, _) = RawConnection::session(address, 5000).unwrap();
+            after_handshake.send_bytes(&length.to_be_bytes()).unwrap();
+            after_handshake.expect_closed();
         }
     }
     // The largest allowed is allowed.
@@ -68,17 +68,17 @@ fn fs_m1_lengths_that_no_frame_has_end_the_connection() {
     frame.resize(4 + 0xf_ffff, 0);
     client.send_bytes(&frame).unwrap();
     assert!(client.reply().is_some());
-    witness.is_served();
+    bystander.assert_served();
 }
 
 #[test]
-fn fs_m1_rubbish_of_every_kind_ends_the_connection_or_is_answered() {
+fn fs_m1_server_survives_random_bytes_before_and_after_handshake() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
-    let mut random = fastrand::Rng::with_seed(11);
+    let mut bystander = Bystander::new(address);
+    let mut rng = fastrand::Rng::with_seed(11);
     for _ in 0..200 {
-        let bytes: Vec<u8> = (0..random.usize(1..600)).map(|_| random.u8(..)).collect();
+        let bytes: Vec<u8> = (0..rng.usize(1..600)).map(|_| rng.u8(..)).collect();
         let mut raw = RawConnection::open(address).unwrap();
         // The server may close before all of it is written.
         let _ = raw.stream.write_all(&bytes);
@@ -87,35 +87,35 @@ fn fs_m1_rubbish_of_every_kind_ends_the_connection_or_is_answered() {
     }
     for _ in 0..100 {
         let (mut raw, _) = RawConnection::session(address, 5000).unwrap();
-        let length = random.usize(8..300);
+        let length = rng.usize(8..300);
         let mut frame = BytesMut::new();
         frame.put_i32(length as i32);
-        frame.extend((0..length).map(|_| random.u8(..)));
+        frame.extend((0..length).map(|_| rng.u8(..)));
         let _ = raw.stream.write_all(&frame);
         let _ = raw.stream.shutdown(std::net::Shutdown::Write);
         raw.expect_closed();
     }
-    witness.is_served();
+    bystander.assert_served();
 }
 
 #[test]
-fn fs_m3_every_opcode_with_every_cut_of_a_body() {
+fn fs_m3_server_survives_truncated_body_for_every_opcode() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     let mut body = BytesMut::new();
     create("/m3", b"data", 0).encode(&mut body);
     for op in -128..=127 {
         // Closing is an answer too: then the rest goes on a new connection.
         let mut client = None;
-        for cut in 0..=body.len() {
+        for len in 0..=body.len() {
             let raw =
                 client.get_or_insert_with(|| RawConnection::session(address, 10_000).unwrap().0);
-            let frame = raw::request(Xid(cut as i32 + 1), OpCode(op), &Body(&body[..cut]));
+            let frame = raw::request(Xid(len as i32 + 1), OpCode(op), &Body(&body[..len]));
             if raw.stream.write_all(&frame).is_err() || raw.reply().is_none() {
                 client = None;
                 // An opcode that always closes is seen often enough.
-                if cut > 3 {
+                if len > 3 {
                     break;
                 }
             }
@@ -125,30 +125,30 @@ fn fs_m3_every_opcode_with_every_cut_of_a_body() {
             path: "/m3".into(),
             version: -1,
         };
-        let _ = witness.client.call(OpCode::DELETE, &delete).unwrap();
+        let _ = bystander.client.call(OpCode::DELETE, &delete).unwrap();
     }
-    witness.is_served();
+    bystander.assert_served();
 }
 
 #[test]
-fn fs_m9_silent_slow_and_half_open_connections_cost_their_limits_only() {
+fn fs_m9_idle_and_partial_handshake_connections_are_limited_and_expire() {
     let server = start(|config| {
         config.sessionless_timeout = Duration::from_secs(4);
         config.max_client_cnxns = 150;
     });
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
-    let mut floods: Vec<TcpStream> = (0..200)
+    let mut bystander = Bystander::new(address);
+    let mut flood: Vec<TcpStream> = (0..200)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
-    for (number, stream) in floods.iter_mut().enumerate() {
+    for (number, stream) in flood.iter_mut().enumerate() {
         // Silent, or a handshake that never ends. Those above the limit may be closed by now.
         if number % 2 == 0 {
             let _ = stream.write_all(&[0, 0, 0, 45, 0]);
         }
     }
-    witness.is_served();
-    for mut stream in floods {
+    bystander.assert_served();
+    for mut stream in flood {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let mut byte = [0];
         let read = stream.read(&mut byte);
@@ -157,7 +157,7 @@ fn fs_m9_silent_slow_and_half_open_connections_cost_their_limits_only() {
                 || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
         );
     }
-    witness.is_served();
+    bystander.assert_served();
     let mntr = four_letter(address, "mntr").unwrap();
     let value = |key: &str| -> u32 {
         let line = mntr
@@ -176,17 +176,17 @@ fn fs_m9_silent_slow_and_half_open_connections_cost_their_limits_only() {
 }
 
 #[test]
-fn fs_m10_a_reader_that_never_reads_is_not_read_either_and_then_expires() {
+fn fs_m10_client_that_never_reads_is_throttled_and_expires() {
     let server = start(|config| {
         config.tick_ms = 100;
         config.min_session_timeout = Some(500);
     });
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     let big = vec![7; 900_000];
-    assert_eq!(witness.client.create("/big", &big, 0), ErrorCode::OK);
-    let (mut deaf, session) = RawConnection::session(address, 500).unwrap();
-    deaf.stream.set_nonblocking(true).unwrap();
+    assert_eq!(bystander.client.create("/big", &big, 0), ErrorCode::OK);
+    let (mut non_reader, session) = RawConnection::session(address, 500).unwrap();
+    non_reader.stream.set_nonblocking(true).unwrap();
     let get = raw::request(
         Xid(1),
         OpCode::GET_DATA,
@@ -196,17 +196,17 @@ fn fs_m10_a_reader_that_never_reads_is_not_read_either_and_then_expires() {
         },
     );
     // 40 bytes ask for 900,000: without a bound this is what fills a server.
-    let mut asked = 0;
+    let mut sent = 0;
     wait_until("the server stops reading it or gives it up", || {
-        match deaf.stream.write(&get) {
-            Ok(n) => asked += n / get.len(),
+        match non_reader.stream.write(&get) {
+            Ok(n) => sent += n / get.len(),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return true,
             Err(_) => return true,
         }
-        !server.sessions().contains(&session.session_id) || asked > 5_000_000
+        !server.sessions().contains(&session.session_id) || sent > 5_000_000
     });
     wait_until("its session ends", || {
-        witness.client.ping();
+        bystander.client.ping();
         !server.sessions().contains(&session.session_id)
     });
     assert!(
@@ -214,16 +214,16 @@ fn fs_m10_a_reader_that_never_reads_is_not_read_either_and_then_expires() {
         "resident: {} KiB",
         resident_kib()
     );
-    witness.is_served();
+    bystander.assert_served();
 }
 
 #[test]
-fn a_burst_of_reads_of_large_nodes_is_answered_in_full_and_writes_behind_it_too() {
+fn pipelined_large_reads_and_writes_all_complete_in_order() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     assert_eq!(
-        witness.client.create("/big", &vec![7; 1_000_000], 0),
+        bystander.client.create("/big", &vec![7; 1_000_000], 0),
         ErrorCode::OK
     );
     let (mut client, _) = RawConnection::session(address, 10_000).unwrap();
@@ -243,54 +243,54 @@ fn a_burst_of_reads_of_large_nodes_is_answered_in_full_and_writes_behind_it_too(
         let reply = client.reply().expect("all are answered");
         assert_eq!((reply.header.xid.0, reply.header.err), (xid, ErrorCode::OK));
         if xid % 20 == 0 {
-            witness.is_served();
+            bystander.assert_served();
         }
     }
 }
 
 #[test]
-fn a_client_that_reads_slowly_keeps_its_session_and_one_that_does_not_loses_it() {
+fn slow_reader_keeps_session_while_non_reader_expires() {
     let server = start(|config| {
         config.tick_ms = 200;
         config.min_session_timeout = Some(2000);
     });
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     assert_eq!(
-        witness.client.create("/big", &vec![7; 1_000_000], 0),
+        bystander.client.create("/big", &vec![7; 1_000_000], 0),
         ErrorCode::OK
     );
     let big = PathWatchRequest {
         path: "/big".into(),
         watch: false,
     };
-    let ((mut slow, session), (mut deaf, gone)) = (
+    let ((mut slow, session), (mut non_reader, non_reader_session)) = (
         RawConnection::session(address, 2000).unwrap(),
         RawConnection::session(address, 2000).unwrap(),
     );
     for _ in 0..30 {
         slow.send(OpCode::GET_DATA, &big).unwrap();
-        deaf.send(OpCode::GET_DATA, &big).unwrap();
+        non_reader.send(OpCode::GET_DATA, &big).unwrap();
     }
     // One takes 1 MB a second, less than the server lets wait in the time that its session has. It pings as it should,
     // behind its requests.
     let ping = raw::ping();
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let mut bytes = vec![0; 100_000];
     for tenth in 0..60 {
-        while begun.elapsed() < Duration::from_millis(100) * tenth {
-            witness.client.ping();
+        while started_at.elapsed() < Duration::from_millis(100) * tenth {
+            bystander.client.ping();
         }
         slow.stream.read_exact(&mut bytes).unwrap();
         slow.send_bytes(&ping).unwrap();
     }
     assert!(server.sessions().contains(&session.session_id));
-    assert!(!server.sessions().contains(&gone.session_id));
-    deaf.expect_closed();
+    assert!(!server.sessions().contains(&non_reader_session.session_id));
+    non_reader.expect_closed();
 }
 
 /// A client that has taken nothing of what it asked for until its socket was full. The server still reads it.
-fn deaf(address: SocketAddr) -> (RawConnection, ConnectResponse) {
+fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
     let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
     let port = client.stream.local_addr().unwrap().port();
     let big = PathWatchRequest {
@@ -298,25 +298,25 @@ fn deaf(address: SocketAddr) -> (RawConnection, ConnectResponse) {
         watch: false,
     };
     // 4 stands for output that waits for room, 1 for being read.
-    let full = format!(":{port}[5]");
+    let full_marker = format!(":{port}[5]");
     wait_until("its socket is full", || {
         client.send(OpCode::GET_DATA, &big).unwrap();
-        four_letter(address, "cons").unwrap().contains(&full)
+        four_letter(address, "cons").unwrap().contains(&full_marker)
     });
     (client, session)
 }
 
 #[test]
-fn fs_m10_whatever_ends_a_connection_a_peer_that_takes_nothing_does_not_keep_it() {
+fn fs_m10_non_reading_client_cannot_keep_closing_connection_open() {
     let server = start(|config| config.tick_ms = 1000);
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     let big = vec![7; 900_000];
-    assert_eq!(witness.client.create("/big", &big, 0), ErrorCode::OK);
+    assert_eq!(bystander.client.create("/big", &big, 0), ErrorCode::OK);
     let frame = |op, body: &[u8]| raw::request(Xid(1), OpCode(op), &Body(body));
     let auth = [&[0; 4][..], &[0, 0, 0, 3], b"odd", &[0; 4]].concat();
-    let mut deaf_clients = Vec::new();
-    for last in [
+    let mut non_readers = Vec::new();
+    for last_frame in [
         frame(OpCode::CLOSE_SESSION.0, &[]),
         frame(99, &[]),
         frame(OpCode::AUTH.0, &auth),
@@ -325,30 +325,30 @@ fn fs_m10_whatever_ends_a_connection_a_peer_that_takes_nothing_does_not_keep_it(
         // A length that no frame has.
         BytesMut::from(&[0x7f; 4][..]),
     ] {
-        let (mut client, _) = deaf(address);
-        client.send_bytes(&last).unwrap();
-        deaf_clients.push(client);
+        let (mut client, _) = connect_non_reader(address);
+        client.send_bytes(&last_frame).unwrap();
+        non_readers.push(client);
     }
-    let (client, session) = deaf(address);
+    let (client, session) = connect_non_reader(address);
     assert!(server.expire_session(session.session_id));
-    deaf_clients.push(client);
-    let (client, session) = deaf(address);
-    let mut again = RawConnection::open(address).unwrap();
-    let moved = again
+    non_readers.push(client);
+    let (client, session) = connect_non_reader(address);
+    let mut reconnected = RawConnection::open(address).unwrap();
+    let moved = reconnected
         .attach(10_000, session.session_id, session.passwd.as_bytes())
         .unwrap();
     assert!(moved.is_some());
-    deaf_clients.push(client);
+    non_readers.push(client);
     // A word whose answer fills the socket: some 10 MB of paths.
     let (mut watcher, _) = RawConnection::session(address, 10_000).unwrap();
     for number in 0..200 {
         let path = format!("/{number:050000}");
         assert_eq!(watcher.exists(&path, true), ErrorCode::NO_NODE);
     }
-    let mut asking = RawConnection::open(address).unwrap();
-    asking.send_bytes(b"wchp").unwrap();
-    deaf_clients.push(asking);
-    let alive = || {
+    let mut wchp_conn = RawConnection::open(address).unwrap();
+    wchp_conn.send_bytes(b"wchp").unwrap();
+    non_readers.push(wchp_conn);
+    let alive_connections = || {
         let mntr = four_letter(address, "mntr").unwrap();
         let line = mntr
             .lines()
@@ -357,15 +357,15 @@ fn fs_m10_whatever_ends_a_connection_a_peer_that_takes_nothing_does_not_keep_it(
     };
     // The witness, the watcher, whoever took a session over, and the question itself.
     wait_until("all of them are gone", || {
-        witness.client.ping();
+        bystander.client.ping();
         watcher.ping();
-        again.ping();
-        alive() == 4
+        reconnected.ping();
+        alive_connections() == 4
     });
     // Nor do they keep a server that stops.
-    let (_deaf, _) = deaf(address);
+    let (_non_reader, _) = connect_non_reader(address);
     drop(server);
-    again.expect_closed();
+    reconnected.expect_closed();
 }
 
 fn resident_kib() -> u64 {
@@ -378,10 +378,10 @@ fn resident_kib() -> u64 {
 }
 
 #[test]
-fn fs_m10_timeouts_out_of_range_are_clamped() {
+fn fs_m10_out_of_range_session_timeouts_are_clamped() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    for (asked, given) in [
+    for (requested, negotiated) in [
         (0, 1000),
         (-1, 1000),
         (i32::MIN, 1000),
@@ -389,68 +389,71 @@ fn fs_m10_timeouts_out_of_range_are_clamped() {
         (5000, 5000),
     ] {
         assert_eq!(
-            RawConnection::session(address, asked).unwrap().1.timeout,
-            given
+            RawConnection::session(address, requested)
+                .unwrap()
+                .1
+                .timeout,
+            negotiated
         );
     }
 }
 
 #[test]
-fn fs_m6_a_foreign_session_is_neither_given_nor_disturbed() {
+fn fs_m6_wrong_password_cannot_hijack_or_disrupt_session() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
     let (mut owner, session) = RawConnection::session(address, 10_000).unwrap();
     for password in [&[][..], &[0; 16], &[1; 15], &[0xff; 1000]] {
-        let mut thief = RawConnection::open(address).unwrap();
+        let mut attacker = RawConnection::open(address).unwrap();
         assert!(
-            thief
+            attacker
                 .attach(10_000, session.session_id, password)
                 .unwrap()
                 .is_none()
         );
-        thief.expect_closed();
+        attacker.expect_closed();
     }
     owner.ping();
     assert_eq!(owner.create("/mine", b"", 1), ErrorCode::OK);
 }
 
 #[test]
-fn fs_m11_a_flood_of_words_harms_nobody() {
+fn fs_m11_four_letter_word_flood_does_not_affect_sessions() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
-    let mut witness = Witness::new(address);
+    let mut bystander = Bystander::new(address);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 for number in 0..100 {
-                    let asked = ["ruok", "mntr", "cons", "dump", "wchp\r\n"][number % 5];
-                    assert!(!four_letter(address, asked).unwrap().is_empty());
+                    let command = ["ruok", "mntr", "cons", "dump", "wchp\r\n"][number % 5];
+                    assert!(!four_letter(address, command).unwrap().is_empty());
                 }
             });
         }
         for _ in 0..50 {
-            witness.is_served();
+            bystander.assert_served();
         }
     });
     // Split, then silent: it ends with the deadline, not before.
-    let mut half = RawConnection::open(address).unwrap();
-    half.send_bytes(b"ru").unwrap();
-    witness.is_served();
-    half.send_bytes(b"ok").unwrap();
+    let mut partial = RawConnection::open(address).unwrap();
+    partial.send_bytes(b"ru").unwrap();
+    bystander.assert_served();
+    partial.send_bytes(b"ok").unwrap();
     let mut text = String::new();
-    half.stream.read_to_string(&mut text).unwrap();
+    partial.stream.read_to_string(&mut text).unwrap();
     assert_eq!(text, "imok");
 }
 
 #[test]
-fn maxcnxns_limits_all_together() {
+fn max_cnxns_limits_total_connections() {
     let server = start(|config| config.max_cnxns = 3);
     let address = server.addr().unwrap();
-    let kept: Vec<_> = (0..3)
+    let clients: Vec<_> = (0..3)
         .map(|_| RawConnection::session(address, 5000).unwrap())
         .collect();
     RawConnection::open(address).unwrap().expect_closed();
-    drop(kept);
+    drop(clients);
     wait_until("room again", || {
         four_letter(address, "ruok").unwrap() == "imok"
     });

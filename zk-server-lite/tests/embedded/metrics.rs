@@ -16,7 +16,7 @@ const MAX_CONNECTIONS: usize = 12;
 const TESTED_ELSEWHERE: &[&str] = &[
     // A constant, not a figure.
     "version",
-    // `leader_reports_its_learners_and_how_they_synced`
+    // `leader_reports_learner_counts_lag_and_sync_modes`
     "quorum_size",
     "learners",
     "synced_followers",
@@ -24,17 +24,17 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "followers_lag",
     "diff_count",
     "snap_count",
-    // `members_count_elections`
+    // `looking_count_increases_after_leader_loss`
     "server_state",
     "peer_state",
     "looking_count",
     // `follower_reports_forwarded_writes_as_outstanding`, and `config.rs`
     "outstanding_requests",
-    // `standalone_server_counts_a_digest_mismatch_in_its_log`, and `ensemble_differs.rs`
+    // `standalone_server_counts_digest_mismatch_during_replay`, and `ensemble_differs.rs`
     "digest_mismatches_count",
-    // `fs_d8_a_snapshot_that_fails_is_reported_tried_again_and_loses_nothing`
+    // `fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss`
     "snapshot_error_count",
-    // `mntr_reports_the_file_descriptors_of_the_process`
+    // `mntr_reports_open_and_max_file_descriptor_counts`
     "open_file_descriptor_count",
     "max_file_descriptor_count",
     // `connections_are_counted_as_local_or_remote`
@@ -48,7 +48,7 @@ struct Monitor {
 }
 
 impl Monitor {
-    fn of(server: &ZkServer) -> Self {
+    fn new(server: &ZkServer) -> Self {
         Self {
             addr: server.addr().unwrap(),
             changed: BTreeSet::new(),
@@ -57,15 +57,15 @@ impl Monitor {
 
     /// Returns the keys without `zk_`. Waits while the server refuses connections or has no leader.
     fn read(&self) -> BTreeMap<String, String> {
-        let mut figures = BTreeMap::new();
+        let mut metrics = BTreeMap::new();
         wait_until("a reply to mntr", || {
             let reply = four_letter(self.addr, "mntr").unwrap_or_default();
             let lines = reply.lines();
             let pairs = lines.filter_map(|line| line.strip_prefix("zk_")?.split_once('\t'));
-            figures.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
-            !figures.is_empty()
+            metrics.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            !metrics.is_empty()
         });
-        figures
+        metrics
     }
 
     fn get(&self, key: &str) -> f64 {
@@ -78,7 +78,7 @@ impl Monitor {
     }
 
     /// Runs `action`, and waits until each of the keys is greater than before.
-    fn rises<T>(&mut self, keys: &[&'static str], action: impl FnOnce() -> T) -> T {
+    fn assert_increases<T>(&mut self, keys: &[&'static str], action: impl FnOnce() -> T) -> T {
         let before: Vec<_> = keys.iter().map(|key| self.get(key)).collect();
         let result = action();
         for (key, before) in keys.iter().zip(before) {
@@ -97,19 +97,19 @@ fn configure(config: &mut ServerConfig) {
     config.pre_alloc_kb = 0;
 }
 
-fn session(addr: SocketAddr) -> RawConnection {
+fn connect(addr: SocketAddr) -> RawConnection {
     RawConnection::session(addr, 60_000).unwrap().0
 }
 
 /// Changes every key that the server prints. Only leaders and standalone servers expire sessions.
 fn exercise(server: &ZkServer, mode: &str) {
-    let mut monitor = Monitor::of(server);
+    let mut monitor = Monitor::new(server);
     let addr = monitor.addr;
     assert_eq!(monitor.read()["server_state"], mode);
     assert_eq!(monitor.get("cnt_dbinittime"), 1.0);
     monitor.changed.insert("cnt_dbinittime");
 
-    let (mut client, credentials) = monitor.rises(
+    let (mut client, credentials) = monitor.assert_increases(
         &[
             "global_sessions",
             "connection_request_count",
@@ -122,7 +122,7 @@ fn exercise(server: &ZkServer, mode: &str) {
         ],
         || RawConnection::session(addr, 60_000).unwrap(),
     );
-    monitor.rises(
+    monitor.assert_increases(
         &[
             "znode_count",
             "ephemerals_count",
@@ -133,26 +133,26 @@ fn exercise(server: &ZkServer, mode: &str) {
         ],
         || assert_eq!(client.create("/e", b"data", 1), ErrorCode::OK),
     );
-    monitor.rises(&["watch_count"], || client.exists("/e", true));
-    monitor.rises(&["cnt_snapshottime"], || {
+    monitor.assert_increases(&["watch_count"], || client.exists("/e", true));
+    monitor.assert_increases(&["cnt_snapshottime"], || {
         (0..20).for_each(|_| assert_eq!(client.create("/n", b"", 2), ErrorCode::OK));
     });
 
     four_letter(addr, "srst").unwrap();
     assert_eq!(monitor.get("cnt_dbinittime"), 0.0);
-    monitor.rises(&["min_latency", "avg_latency", "max_latency"], || {
+    monitor.assert_increases(&["min_latency", "avg_latency", "max_latency"], || {
         // Latency is counted in milliseconds, so the request has to be a large one.
         let ops = vec![MultiOp::Create(create("/m", b"", 2)); 3000];
         let reply = client.call(OpCode::MULTI, &MultiRequest { ops });
         assert_eq!(reply.unwrap().header.err, ErrorCode::OK);
     });
-    let mut client = monitor.rises(&["connection_revalidate_count"], || {
-        let mut again = RawConnection::open(addr).unwrap();
+    let mut client = monitor.assert_increases(&["connection_revalidate_count"], || {
+        let mut resumed = RawConnection::open(addr).unwrap();
         let (id, password) = (credentials.session_id, credentials.passwd.as_bytes());
-        assert!(again.attach(60_000, id, password).unwrap().is_some());
-        again
+        assert!(resumed.attach(60_000, id, password).unwrap().is_some());
+        resumed
     });
-    monitor.rises(&["auth_failed_count"], || {
+    monitor.assert_increases(&["auth_failed_count"], || {
         let auth = AuthPacket {
             auth_type: 0,
             scheme: "unknown".into(),
@@ -163,15 +163,15 @@ fn exercise(server: &ZkServer, mode: &str) {
     });
 
     let open = |count| (0..count).map(|_| RawConnection::open(addr).unwrap());
-    monitor.rises(&["connection_rejected"], || {
-        let mut all: Vec<_> = open(MAX_CONNECTIONS + 1).collect();
-        all.last_mut().unwrap().expect_closed();
+    monitor.assert_increases(&["connection_rejected"], || {
+        let mut conns: Vec<_> = open(MAX_CONNECTIONS + 1).collect();
+        conns.last_mut().unwrap().expect_closed();
     });
     // Only the connection that carries `mntr` remains.
     monitor.wait_for("num_alive_connections", 1.0);
     let expired = monitor.get("stale_sessions_expired");
     let _silent = RawConnection::session(addr, 1000).unwrap();
-    let _sessionless = monitor.rises(&["sessionless_connections_expired"], || {
+    let _sessionless = monitor.assert_increases(&["sessionless_connections_expired"], || {
         open(1).collect::<Vec<_>>()
     });
     if mode != "follower" {
@@ -179,7 +179,7 @@ fn exercise(server: &ZkServer, mode: &str) {
     }
     monitor.changed.insert("stale_sessions_expired");
     let counts = ["num_alive_connections", "non_mtls_local_conn_count"];
-    monitor.rises(&counts, || [(); 4].map(|()| session(addr)));
+    monitor.assert_increases(&counts, || [(); 4].map(|()| connect(addr)));
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
@@ -196,26 +196,26 @@ fn exercise(server: &ZkServer, mode: &str) {
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_a_standalone_server() {
+async fn every_mntr_key_changes_on_standalone_server() {
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkServer::builder().data_dir(dir.path());
     let server = builder.configure(configure).start().await.unwrap();
     exercise(&server, "standalone");
-    let figures = Monitor::of(&server).read();
+    let metrics = Monitor::new(&server).read();
     for key in ["peer_state", "looking_count", "diff_count", "snap_count"] {
-        assert!(!figures.contains_key(key), "{key} needs an ensemble");
+        assert!(!metrics.contains_key(key), "{key} needs an ensemble");
     }
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_a_leader() {
+async fn every_mntr_key_changes_on_leader() {
     let builder = ZkEnsemble::builder().members(1).configure(configure);
     let ensemble = builder.start().await.unwrap();
     exercise(ensemble.member(0).unwrap(), "leader");
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_a_follower() {
+async fn every_mntr_key_changes_on_follower() {
     let builder = ZkEnsemble::builder().configure(configure);
     let ensemble = builder.start().await.unwrap();
     let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;
@@ -223,31 +223,31 @@ async fn every_mntr_key_changes_on_a_follower() {
 }
 
 #[tokio::test]
-async fn no_fsync_is_counted_without_force_sync() {
+async fn fsync_count_stays_zero_without_force_sync() {
     let builder = ZkEnsemble::builder().members(1);
     let builder = builder.configure(|config| config.force_sync = false);
     let ensemble = builder.start().await.unwrap();
-    let monitor = Monitor::of(ensemble.member(0).unwrap());
-    assert_eq!(session(monitor.addr).create("/a", b"", 0), ErrorCode::OK);
+    let monitor = Monitor::new(ensemble.member(0).unwrap());
+    assert_eq!(connect(monitor.addr).create("/a", b"", 0), ErrorCode::OK);
     assert_eq!(monitor.get("cnt_fsynctime"), 0.0);
 }
 
 #[tokio::test]
-async fn leader_reports_its_learners_and_how_they_synced() {
+async fn leader_reports_learner_counts_lag_and_sync_modes() {
     let builder = ZkEnsemble::builder().members(5).observers(1);
     let mut ensemble = builder.start().await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (follower, observer) = ((leader + 1) % 5, 5);
-    let monitor = Monitor::of(ensemble.member(leader).unwrap());
-    let learners = |expected: [f64; 3]| {
+    let monitor = Monitor::new(ensemble.member(leader).unwrap());
+    let wait_for_learners = |expected: [f64; 3]| {
         let keys = ["learners", "synced_followers", "synced_observers"];
         for (key, value) in keys.into_iter().zip(expected) {
             monitor.wait_for(key, value);
         }
     };
     assert_eq!(monitor.get("quorum_size"), 5.0);
-    learners([5.0, 4.0, 1.0]);
-    let mut client = session(monitor.addr);
+    wait_for_learners([5.0, 4.0, 1.0]);
+    let mut client = connect(monitor.addr);
     monitor.wait_for("followers_lag", 0.0);
     ensemble.pause(follower);
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
@@ -256,12 +256,12 @@ async fn leader_reports_its_learners_and_how_they_synced() {
     monitor.wait_for("followers_lag", 0.0);
 
     ensemble.kill(observer).await;
-    learners([4.0, 4.0, 0.0]);
+    wait_for_learners([4.0, 4.0, 0.0]);
     ensemble.kill(follower).await;
-    learners([3.0, 3.0, 0.0]);
+    wait_for_learners([3.0, 3.0, 0.0]);
     let [diffs, snaps] = ["diff_count", "snap_count"].map(|key| monitor.get(key));
     ensemble.restart(follower).await.unwrap();
-    learners([4.0, 4.0, 0.0]);
+    wait_for_learners([4.0, 4.0, 0.0]);
     assert!(monitor.get("diff_count") > diffs);
     assert_eq!(monitor.get("snap_count"), snaps);
 
@@ -269,28 +269,28 @@ async fn leader_reports_its_learners_and_how_they_synced() {
     (0..700).for_each(|_| assert_eq!(client.set("/a", &[7; 16_000]), ErrorCode::OK));
     ensemble.wipe(observer).await.unwrap();
     ensemble.restart(observer).await.unwrap();
-    learners([5.0, 4.0, 1.0]);
+    wait_for_learners([5.0, 4.0, 1.0]);
     assert!(monitor.get("snap_count") > snaps);
 }
 
 #[tokio::test]
-async fn members_count_elections() {
+async fn looking_count_increases_after_leader_loss() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let old = with_timeout(ensemble.wait_for_leader()).await;
-    let others = [(old + 1) % 3, (old + 2) % 3];
-    let monitors = others.map(|member| Monitor::of(ensemble.member(member).unwrap()));
+    let old_leader = with_timeout(ensemble.wait_for_leader()).await;
+    let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
+    let monitors = others.map(|member| Monitor::new(ensemble.member(member).unwrap()));
     let before = monitors.each_ref().map(|monitor| {
         assert_eq!(monitor.read()["peer_state"], "following - broadcast");
         monitor.get("looking_count")
     });
-    ensemble.kill(old).await;
+    ensemble.kill(old_leader).await;
     for (monitor, before) in monitors.iter().zip(before) {
         assert!(before >= 1.0, "the first election counts");
         wait_until("another election", || monitor.get("looking_count") > before);
     }
     wait_until("one of them leads", || {
-        monitors.iter().map(Monitor::read).any(|figures| {
-            figures["peer_state"] == "leading - broadcast" && figures["quorum_size"] == "3"
+        monitors.iter().map(Monitor::read).any(|metrics| {
+            metrics["peer_state"] == "leading - broadcast" && metrics["quorum_size"] == "3"
         })
     });
 }
@@ -299,8 +299,8 @@ async fn members_count_elections() {
 async fn follower_reports_forwarded_writes_as_outstanding() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
-    let monitor = Monitor::of(ensemble.member((leader + 1) % 3).unwrap());
-    let mut client = session(monitor.addr);
+    let monitor = Monitor::new(ensemble.member((leader + 1) % 3).unwrap());
+    let mut client = connect(monitor.addr);
     ensemble.pause(leader);
     let xid = client.send(OpCode::CREATE, &create("/a", b"", 0)).unwrap();
     monitor.wait_for("outstanding_requests", 1.0);
@@ -312,7 +312,7 @@ async fn follower_reports_forwarded_writes_as_outstanding() {
 }
 
 #[tokio::test]
-async fn follower_reports_its_id_its_sessions_and_the_loss_of_its_quorum() {
+async fn follower_reports_server_id_sessions_and_quorum_loss() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;
     let addr = ensemble.member(follower).unwrap().addr().unwrap();
@@ -336,15 +336,15 @@ async fn follower_reports_its_id_its_sessions_and_the_loss_of_its_quorum() {
 }
 
 #[tokio::test]
-async fn standalone_server_counts_a_digest_mismatch_in_its_log() {
+async fn standalone_server_counts_digest_mismatch_during_replay() {
     use zk_proto::txn::{Txn, TxnDigest, TxnHeader, encode_txn};
     use zk_server_lite::storage::{LogOptions, RealDisk, TxnLog};
 
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkServer::builder().data_dir(dir.path());
     let server = builder.configure(configure).start().await.unwrap();
-    let monitor = Monitor::of(&server);
-    let mut client = session(monitor.addr);
+    let monitor = Monitor::new(&server);
+    let mut client = connect(monitor.addr);
     // Digests are compared only after a snapshot that has one, and the initial one has none.
     wait_until("a snapshot is written", || {
         assert_eq!(client.create("/n", b"", 2), ErrorCode::OK);
@@ -352,7 +352,7 @@ async fn standalone_server_counts_a_digest_mismatch_in_its_log() {
     });
     let server = server.stop().await.restart().await.unwrap();
     assert_eq!(monitor.get("digest_mismatches_count"), 0.0);
-    let next = zk_proto::Zxid(server.last_zxid().0 + 1);
+    let next_zxid = zk_proto::Zxid(server.last_zxid().0 + 1);
     let stopped = server.stop().await;
 
     let (disk, logs) = (std::sync::Arc::new(RealDisk), dir.path().join("version-2"));
@@ -364,11 +364,11 @@ async fn standalone_server_counts_a_digest_mismatch_in_its_log() {
     let header = TxnHeader {
         client_id: zk_proto::SessionId(7),
         cxid: Xid(0),
-        zxid: next,
+        zxid: next_zxid,
         time: 0,
         op: OpCode::CREATE_SESSION,
     };
-    let wrong = TxnDigest {
+    let wrong_digest = TxnDigest {
         version: TxnDigest::VERSION,
         tree_digest: 1,
     };
@@ -376,9 +376,9 @@ async fn standalone_server_counts_a_digest_mismatch_in_its_log() {
         Txn::CreateSession { timeout: 10_000 },
         bytes::BytesMut::new(),
     );
-    encode_txn(&header, &txn, Some(wrong), &mut bytes);
+    encode_txn(&header, &txn, Some(wrong_digest), &mut bytes);
     log.append([(header.zxid, &bytes[..])]).unwrap();
     log.close().unwrap();
     let server = stopped.restart().await.unwrap();
-    assert_eq!(Monitor::of(&server).get("digest_mismatches_count"), 1.0);
+    assert_eq!(Monitor::new(&server).get("digest_mismatches_count"), 1.0);
 }

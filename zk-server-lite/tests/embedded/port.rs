@@ -14,12 +14,12 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// What the system does when it looks for a free port.
-fn take(address: SocketAddr) -> std::io::Result<()> {
+fn try_bind(address: SocketAddr) -> std::io::Result<()> {
     Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
 }
 
 #[test]
-fn nobody_is_given_the_port_of_a_stopped_server() {
+fn stopped_server_keeps_port_reserved_until_dropped() {
     let runtime = runtime();
     let mut server = runtime.block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
@@ -30,10 +30,10 @@ fn nobody_is_given_the_port_of_a_stopped_server() {
         };
         let refused = TcpStream::connect(address).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-        assert_eq!(take(address).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
         server = runtime.block_on(stopped.restart()).unwrap();
         TcpStream::connect(address).unwrap();
     }
     drop(runtime.block_on(server.crash()));
-    take(address).unwrap();
+    try_bind(address).unwrap();
 }

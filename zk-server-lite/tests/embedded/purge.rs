@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::failing_disk::{Call, FailingDisk, Role};
+use crate::failing_disk::{FailingDisk, FileKind, FileOp};
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
 use zk_proto::ErrorCode;
@@ -32,12 +32,12 @@ fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> 
 }
 
 /// The zxids in the names of a kind, in order.
-fn zxids(dir: &Path, disk: &FailingDisk, start: &str) -> Vec<i64> {
-    let folder = if start == "log." { "logs" } else { "data" };
-    let names = disk.list(&dir.join(folder).join("version-2")).unwrap();
+fn zxids(dir: &Path, disk: &FailingDisk, prefix: &str) -> Vec<i64> {
+    let subdir = if prefix == "log." { "logs" } else { "data" };
+    let names = disk.list(&dir.join(subdir).join("version-2")).unwrap();
     let zxids = names
         .iter()
-        .filter_map(|name| name.strip_prefix(start))
+        .filter_map(|name| name.strip_prefix(prefix))
         .map(|hex| i64::from_str_radix(hex, 16).unwrap());
     let mut zxids: Vec<_> = zxids.collect();
     zxids.sort_unstable();
@@ -47,130 +47,136 @@ fn zxids(dir: &Path, disk: &FailingDisk, start: &str) -> Vec<i64> {
 /// Makes nodes until there are so many snapshots; says how many nodes there are.
 fn fill(dir: &Path, disk: &FailingDisk, server: &ZkServer, from: usize, snapshots: usize) -> usize {
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
-    let mut made = from;
+    let mut created = from;
     wait_until("enough snapshots", || {
-        assert_eq!(client.create(&format!("/n{made}"), b"x", 0), ErrorCode::OK);
-        made += 1;
+        assert_eq!(
+            client.create(&format!("/n{created}"), b"x", 0),
+            ErrorCode::OK
+        );
+        created += 1;
         zxids(dir, disk, "snapshot.").len() >= snapshots
     });
-    made
+    created
 }
 
-fn has_all(server: &ZkServer, count: usize) {
+fn assert_nodes_exist(server: &ZkServer, count: usize) {
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     for number in 0..count {
         assert!(client.get(&format!("/n{number}")).is_some(), "/n{number}");
     }
 }
 
-fn new_place() -> (tempfile::TempDir, FailingDisk) {
+fn setup() -> (tempfile::TempDir, FailingDisk) {
     let dir = tempfile::tempdir().unwrap();
-    for folder in ["data", "logs"] {
+    for subdir in ["data", "logs"] {
         // For the locks, which are real.
-        std::fs::create_dir(dir.path().join(folder)).unwrap();
+        std::fs::create_dir(dir.path().join(subdir)).unwrap();
     }
     (dir, FailingDisk::default())
 }
 
 #[test]
-fn a_start_purges_to_the_retained_snapshots_and_the_logs_that_the_oldest_of_them_needs() {
-    let (place, disk) = new_place();
-    let dir = place.path();
-    let mut made = 0;
+fn startup_purge_keeps_retained_snapshots_and_required_logs() {
+    let (temp_dir, disk) = setup();
+    let dir = temp_dir.path();
+    let mut created = 0;
     // Too few are asked for, and more than three.
     for (retain, kept) in [(1, 3), (4, 4)] {
         let server = start(dir, &disk, 0, retain);
-        made = fill(dir, &disk, &server, made, 12);
+        created = fill(dir, &disk, &server, created, 12);
         drop(server);
         let logs = zxids(dir, &disk, "log.");
         let snapshots = zxids(dir, &disk, "snapshot.");
 
         let server = start(dir, &disk, 1, retain);
         wait_until("the purge", || zxids(dir, &disk, "snapshot.").len() == kept);
-        let left = zxids(dir, &disk, "snapshot.");
-        assert_eq!(left, snapshots[snapshots.len() - kept..]);
-        let needed = logs.iter().rposition(|first| *first <= left[0]).unwrap();
-        assert!(needed > 0, "there was something to remove");
+        let remaining = zxids(dir, &disk, "snapshot.");
+        assert_eq!(remaining, snapshots[snapshots.len() - kept..]);
+        let first_needed = logs
+            .iter()
+            .rposition(|first| *first <= remaining[0])
+            .unwrap();
+        assert!(first_needed > 0, "there was something to remove");
         wait_until("the logs follow", || {
-            zxids(dir, &disk, "log.").starts_with(&logs[needed..])
+            zxids(dir, &disk, "log.").starts_with(&logs[first_needed..])
         });
-        has_all(&server, made);
+        assert_nodes_exist(&server, created);
         drop(server);
         // Each of those kept is enough by itself.
-        let worn = disk.crash(CrashMode::KeepAll);
-        for lost in left.iter().rev().take(kept - 1) {
+        let damaged = disk.crash(CrashMode::KeepAll);
+        for lost in remaining.iter().rev().take(kept - 1) {
             let path = dir.join(format!("data/version-2/snapshot.{lost:x}"));
-            worn.remove(&path).unwrap();
-            has_all(&start(dir, &worn, 0, 3), made);
+            damaged.remove(&path).unwrap();
+            assert_nodes_exist(&start(dir, &damaged, 0, 3), created);
         }
     }
 }
 
 #[test]
-fn fs_d11_a_power_cut_anywhere_in_a_purge_loses_nothing() {
-    let (place, disk) = new_place();
-    let dir = place.path();
+fn fs_d11_power_failure_during_purge_loses_no_data() {
+    let (temp_dir, disk) = setup();
+    let dir = temp_dir.path();
     let server = start(dir, &disk, 0, 3);
-    let made = fill(dir, &disk, &server, 0, 8);
+    let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
-    let count = |disk: &FailingDisk, name| zxids(dir, disk, name).len();
-    let whole = disk.crash(CrashMode::KeepAll);
-    let server = start(dir, &whole, 1, 3);
-    wait_until("a whole purge", || count(&whole, "snapshot.") == 3);
+    let count = |disk: &FailingDisk, prefix| zxids(dir, disk, prefix).len();
+    let purged = disk.crash(CrashMode::KeepAll);
+    let server = start(dir, &purged, 1, 3);
+    wait_until("a whole purge", || count(&purged, "snapshot.") == 3);
     // It does not end in the middle of one.
     drop(server);
-    for (role, name) in [(Role::Snapshot, "snapshot."), (Role::Log, "log.")] {
-        let removed = count(&disk, name) - count(&whole, name);
-        assert!(removed >= 4, "{removed} of {name}");
-        for passing in 0..removed {
+    for (role, prefix) in [(FileKind::Snapshot, "snapshot."), (FileKind::Log, "log.")] {
+        let removed = count(&disk, prefix) - count(&purged, prefix);
+        assert!(removed >= 4, "{removed} of {prefix}");
+        for completed in 0..removed {
             let disk = disk.crash(CrashMode::KeepAll);
-            disk.hold_after(passing, role, Call::Remove);
+            disk.stall_after(completed, role, FileOp::Remove);
             let server = start(dir, &disk, 1, 3);
-            disk.wait_until_held();
-            let tear = CrashMode::Tear(passing as u64);
+            disk.wait_until_stalled();
+            let tear = CrashMode::Tear(completed as u64);
             let crashes =
                 [CrashMode::LoseAll, CrashMode::KeepAll, tear].map(|crash| disk.crash(crash));
-            disk.release();
+            disk.resume();
             drop(server);
             for crash in crashes {
-                has_all(&start(dir, &crash, 0, 3), made);
+                assert_nodes_exist(&start(dir, &crash, 0, 3), created);
             }
         }
     }
 }
 
 #[test]
-fn a_purge_goes_on_beside_writes_and_snapshots() {
-    let (place, disk) = new_place();
-    let dir = place.path();
+fn purge_runs_concurrently_with_writes_and_snapshots() {
+    let (temp_dir, disk) = setup();
+    let dir = temp_dir.path();
     let server = start(dir, &disk, 0, 3);
-    let made = fill(dir, &disk, &server, 0, 8);
+    let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let old = zxids(dir, &disk, "snapshot.");
-    let kept = old[old.len() - 3];
-    disk.hold(Role::Snapshot, Call::Remove);
+    let oldest_kept = old[old.len() - 3];
+    disk.stall(FileKind::Snapshot, FileOp::Remove);
     let server = start(dir, &disk, 1, 3);
-    disk.wait_until_held();
+    disk.wait_until_stalled();
     // New snapshots and logs appear while it stands in the middle.
-    let made = fill(dir, &disk, &server, made, 13);
-    disk.release();
+    let created = fill(dir, &disk, &server, created, 13);
+    disk.resume();
     wait_until("it removes what was old when it began", || {
-        zxids(dir, &disk, "snapshot.")[0] == kept
+        zxids(dir, &disk, "snapshot.")[0] == oldest_kept
     });
-    has_all(&server, made);
+    assert_nodes_exist(&server, created);
     drop(server);
-    has_all(&start(dir, &disk.crash(CrashMode::LoseAll), 0, 3), made);
+    assert_nodes_exist(&start(dir, &disk.crash(CrashMode::LoseAll), 0, 3), created);
 }
 
 #[test]
-fn without_an_interval_nothing_is_ever_purged() {
-    let (place, disk) = new_place();
-    let dir = place.path();
+fn zero_purge_interval_disables_purging() {
+    let (temp_dir, disk) = setup();
+    let dir = temp_dir.path();
     let server = start(dir, &disk, 0, 3);
-    let made = fill(dir, &disk, &server, 0, 8);
+    let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let server = start(dir, &disk, 0, 3);
-    has_all(&server, made);
+    assert_nodes_exist(&server, created);
     drop(server);
     let snapshots = zxids(dir, &disk, "snapshot.");
     assert!(snapshots.len() >= 8 && snapshots[0] == 0, "{snapshots:?}");

@@ -20,11 +20,11 @@ impl DataDirectory {
         Self(tempfile::tempdir().unwrap())
     }
 
-    fn try_start(&self, change: impl FnOnce(&mut ServerConfig)) -> Result<ZkServer, StartError> {
+    fn try_start(&self, configure: impl FnOnce(&mut ServerConfig)) -> Result<ZkServer, StartError> {
         let builder = ZkServer::builder()
             .data_dir(self.0.path())
             .configure(|config| config.pre_alloc_kb = 0)
-            .configure(change);
+            .configure(configure);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -36,18 +36,18 @@ impl DataDirectory {
         self.start_with(|_| ())
     }
 
-    fn start_with(&self, change: impl FnOnce(&mut ServerConfig)) -> (ZkServer, RawConnection) {
-        let server = self.try_start(change).unwrap();
+    fn start_with(&self, configure: impl FnOnce(&mut ServerConfig)) -> (ZkServer, RawConnection) {
+        let server = self.try_start(configure).unwrap();
         let (client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
         (server, client)
     }
 
     /// The files of a kind with the zxids in their names, in order.
-    fn files(&self, start: &str) -> Vec<(i64, PathBuf)> {
+    fn files(&self, prefix: &str) -> Vec<(i64, PathBuf)> {
         let entries = std::fs::read_dir(self.0.path().join("version-2")).unwrap();
         let files = entries.filter_map(|entry| {
             let path = entry.unwrap().path();
-            let zxid = path.file_name()?.to_str()?.strip_prefix(start)?;
+            let zxid = path.file_name()?.to_str()?.strip_prefix(prefix)?;
             Some((i64::from_str_radix(zxid, 16).ok()?, path))
         });
         let mut files: Vec<_> = files.collect();
@@ -57,7 +57,7 @@ impl DataDirectory {
 
     /// Leaves nothing but the newest snapshot, under the name of an earlier transaction: what a snapshot is that was taken
     /// under writes, and whose log is lost.
-    fn leave_only_a_snapshot_named(&self, zxid: i64) {
+    fn keep_only_newest_snapshot_as(&self, zxid: i64) {
         let snapshots = self.files("snapshot.");
         let (newest, others) = snapshots.split_last().unwrap();
         assert!(newest.0 > zxid);
@@ -70,24 +70,24 @@ impl DataDirectory {
 }
 
 #[test]
-fn a_server_goes_on_above_all_that_its_snapshot_knows_when_the_log_is_lost() {
-    let place = DataDirectory::new();
-    let (server, mut client) = place.start_with(|config| config.snap_count = 2);
-    let mut made = 0;
+fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
+    let dir = DataDirectory::new();
+    let (server, mut client) = dir.start_with(|config| config.snap_count = 2);
+    let mut created = 0;
     wait_until("a snapshot with ten nodes", || {
         assert_eq!(
-            client.create(&format!("/n{made}"), b"old", 0),
+            client.create(&format!("/n{created}"), b"old", 0),
             ErrorCode::OK
         );
-        made += 1;
-        place.files("snapshot.").last().unwrap().0 > 11
+        created += 1;
+        dir.files("snapshot.").last().unwrap().0 > 11
     });
     drop(server);
-    let known = place.files("snapshot.").last().unwrap().0;
-    place.leave_only_a_snapshot_named(2);
+    let snapshot_zxid = dir.files("snapshot.").last().unwrap().0;
+    dir.keep_only_newest_snapshot_as(2);
 
-    let (server, mut client) = place.start();
-    let mut newest = known;
+    let (server, mut client) = dir.start();
+    let mut newest = snapshot_zxid;
     for number in 0..10 {
         let set = SetDataRequest {
             path: format!("/n{number}").into(),
@@ -103,17 +103,17 @@ fn a_server_goes_on_above_all_that_its_snapshot_knows_when_the_log_is_lost() {
         );
         newest = reply.header.zxid.0;
     }
-    let all_are_new = |client: &mut RawConnection| {
+    let assert_all_updated = |client: &mut RawConnection| {
         for number in 0..10 {
             assert_eq!(&client.get(&format!("/n{number}")).unwrap()[..], b"new");
         }
     };
-    all_are_new(&mut client);
+    assert_all_updated(&mut client);
     drop(server);
     // There is no gap in what it left, and none after that.
     for _ in 0..2 {
-        let (_server, mut client) = place.start();
-        all_are_new(&mut client);
+        let (_server, mut client) = dir.start();
+        assert_all_updated(&mut client);
         assert_eq!(client.set("/n0", b"new"), ErrorCode::OK);
     }
 }
@@ -121,9 +121,9 @@ fn a_server_goes_on_above_all_that_its_snapshot_knows_when_the_log_is_lost() {
 /// Without `extendedTypesEnabled` a node with a time to live looks like the ephemeral node of a session that is gone, to us as
 /// to Java.
 #[test]
-fn a_node_made_where_a_start_had_dropped_one_is_there_after_the_next() {
-    let place = DataDirectory::new();
-    let (server, mut client) = place.start_with(|config| config.extended_types = true);
+fn node_created_over_dropped_ttl_node_survives_restart() {
+    let dir = DataDirectory::new();
+    let (server, mut client) = dir.start_with(|config| config.extended_types = true);
     let ttl = CreateTtlRequest {
         path: "/place".into(),
         data: None,
@@ -136,40 +136,40 @@ fn a_node_made_where_a_start_had_dropped_one_is_there_after_the_next() {
         ErrorCode::OK
     );
     drop(server);
-    let (server, mut client) = place.start();
+    let (server, mut client) = dir.start();
     assert_eq!(client.get("/place"), None);
     assert_eq!(client.create("/place", b"mine", 0), ErrorCode::OK);
     drop(server);
-    let (_server, mut client) = place.start();
+    let (_server, mut client) = dir.start();
     assert_eq!(&client.get("/place").unwrap()[..], b"mine");
     // Whoever replays the log from before would find the old node in the way.
-    assert!(place.files("snapshot.").last().unwrap().0 > 0);
+    assert!(dir.files("snapshot.").last().unwrap().0 > 0);
 }
 
 #[test]
-fn a_log_without_a_snapshot_has_to_be_trusted_once() {
-    let place = DataDirectory::new();
-    let (server, mut client) = place.start();
+fn log_without_snapshot_requires_trust_empty_on_first_start_only() {
+    let dir = DataDirectory::new();
+    let (server, mut client) = dir.start();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     drop(server);
-    for (_, path) in place.files("snapshot.") {
+    for (_, path) in dir.files("snapshot.") {
         std::fs::remove_file(path).unwrap();
     }
-    assert!(place.try_start(|_| ()).is_err());
-    drop(place.start_with(|config| config.trust_empty = true));
-    let (_server, mut client) = place.start();
+    assert!(dir.try_start(|_| ()).is_err());
+    drop(dir.start_with(|config| config.trust_empty = true));
+    let (_server, mut client) = dir.start();
     assert!(client.get("/a").is_some());
 }
 
 /// Such a server has no epochs: the number goes on past what would be the end of one.
 #[test]
-fn history_goes_on_past_the_end_of_a_leaders_counter() {
-    let place = DataDirectory::new();
-    drop(place.start());
-    let before = place.files("snapshot.").pop().unwrap().1;
-    std::fs::rename(&before, before.with_file_name("snapshot.fffffffa")).unwrap();
+fn standalone_zxid_continues_past_32_bit_counter_overflow() {
+    let dir = DataDirectory::new();
+    drop(dir.start());
+    let snapshot = dir.files("snapshot.").pop().unwrap().1;
+    std::fs::rename(&snapshot, snapshot.with_file_name("snapshot.fffffffa")).unwrap();
     let names: Vec<_> = (0..10).map(|number| format!("/n{number}")).collect();
-    let (server, mut client) = place.start();
+    let (server, mut client) = dir.start();
     let mut last = 0;
     for name in &names {
         let reply = client
@@ -180,19 +180,23 @@ fn history_goes_on_past_the_end_of_a_leaders_counter() {
     }
     assert_eq!(last, 0x1_0000_0005);
     drop(server);
-    let (_server, mut client) = place.start();
+    let (_server, mut client) = dir.start();
     for name in &names {
         assert!(client.get(name).is_some(), "{name}");
     }
 }
 
 #[test]
-fn a_server_does_not_start_where_zxids_end() {
-    let place = DataDirectory::new();
-    drop(place.start());
-    let before = place.files("snapshot.").pop().unwrap().1;
-    std::fs::rename(&before, before.with_file_name("snapshot.7fffffffffffffff")).unwrap();
-    let error = place.try_start(|_| ()).unwrap_err();
+fn startup_fails_when_zxids_are_exhausted() {
+    let dir = DataDirectory::new();
+    drop(dir.start());
+    let snapshot = dir.files("snapshot.").pop().unwrap().1;
+    std::fs::rename(
+        &snapshot,
+        snapshot.with_file_name("snapshot.7fffffffffffffff"),
+    )
+    .unwrap();
+    let error = dir.try_start(|_| ()).unwrap_err();
     assert!(
         matches!(error, StartError::Storage(StorageError::ZxidExhausted { last, .. }) if last.0 == i64::MAX),
         "{error}"
@@ -201,32 +205,32 @@ fn a_server_does_not_start_where_zxids_end() {
 
 /// With a few writes in each life the log would grow without end, and every start take longer than the one before.
 #[test]
-fn a_server_that_is_restarted_often_takes_snapshots_too() {
+fn frequently_restarted_server_still_takes_snapshots() {
     let by_count = |config: &mut ServerConfig| config.snap_count = 60;
     let by_size = |config: &mut ServerConfig| config.snap_size_limit_kb = 60;
-    for change in [by_count, by_size] {
-        let place = DataDirectory::new();
+    for configure in [by_count, by_size] {
+        let dir = DataDirectory::new();
         // Together more than makes a snapshot due, and in no life a tenth of it.
-        for life in 0..40 {
-            let (server, mut client) = place.start_with(change);
-            let name = format!("/n{life}");
+        for run in 0..40 {
+            let (server, mut client) = dir.start_with(configure);
+            let name = format!("/n{run}");
             assert_eq!(client.create(&name, &[7; 2000], 0), ErrorCode::OK);
             drop(server);
         }
-        let (_server, mut client) = place.start_with(change);
+        let (_server, mut client) = dir.start_with(configure);
         assert_eq!(client.set("/n0", b""), ErrorCode::OK);
         wait_until("a snapshot", || {
-            place.files("snapshot.").last().unwrap().0 > 0
+            dir.files("snapshot.").last().unwrap().0 > 0
         });
     }
 }
 
 /// Otherwise a server with a large tree and many writes writes little else than snapshots.
 #[test]
-fn the_next_snapshot_of_a_large_tree_waits_for_a_log_of_its_length() {
-    let place = DataDirectory::new();
+fn large_tree_defers_snapshot_until_log_reaches_snapshot_size() {
+    let dir = DataDirectory::new();
     let by_count = |config: &mut ServerConfig| config.snap_count = 10;
-    let (server, mut client) = place.start_with(by_count);
+    let (server, mut client) = dir.start_with(by_count);
     for number in 0..4 {
         let path = format!("/large{number}");
         assert_eq!(client.create(&path, &[7; 700_000], 0), ErrorCode::OK);
@@ -234,28 +238,28 @@ fn the_next_snapshot_of_a_large_tree_waits_for_a_log_of_its_length() {
     assert_eq!(client.create("/small", b"", 0), ErrorCode::OK);
     wait_until("a snapshot with all of them", || {
         assert_eq!(client.set("/small", b""), ErrorCode::OK);
-        place.files("snapshot.").last().unwrap().0 > 5
+        dir.files("snapshot.").last().unwrap().0 > 5
     });
     drop(server);
 
     // The length counts after a restart, too. A new log file is begun with each snapshot.
-    let (_server, mut client) = place.start_with(by_count);
-    let (snapshots, logs) = (place.files("snapshot."), place.files("log.").len());
+    let (_server, mut client) = dir.start_with(by_count);
+    let (snapshots, logs) = (dir.files("snapshot."), dir.files("log.").len());
     for _ in 0..100 {
         assert_eq!(client.set("/small", b""), ErrorCode::OK);
     }
-    assert!(place.files("log.").len() <= logs + 1);
+    assert!(dir.files("log.").len() <= logs + 1);
     wait_until("the next one", || {
         assert_eq!(client.set("/large0", &[8; 700_000]), ErrorCode::OK);
-        place.files("snapshot.").len() > snapshots.len()
+        dir.files("snapshot.").len() > snapshots.len()
     });
 }
 
 /// Each notes the digest that the tree had when it was complete; the log must lead there from what it holds.
 #[test]
-fn snapshots_written_under_load_agree_with_the_log() {
-    let place = DataDirectory::new();
-    let (server, _) = place.start_with(|config| config.snap_count = 100);
+fn snapshots_taken_under_load_recover_to_same_state() {
+    let dir = DataDirectory::new();
+    let (server, _) = dir.start_with(|config| config.snap_count = 100);
     let address = server.addr().unwrap();
     std::thread::scope(|scope| {
         for worker in 0..4 {
@@ -278,21 +282,32 @@ fn snapshots_written_under_load_agree_with_the_log() {
         }
     });
     drop(server);
-    let snapshots = place.files("snapshot.");
+    let snapshots = dir.files("snapshot.");
     assert!(snapshots.len() > 3, "{snapshots:?}");
-    let logs = place.0.path().join("version-2");
-    let mut images = Vec::new();
+    let logs = dir.0.path().join("version-2");
+    let mut states = Vec::new();
     for (_, snapshot) in snapshots {
-        let alone = tempfile::tempdir().unwrap();
-        std::fs::copy(&snapshot, alone.path().join(snapshot.file_name().unwrap())).unwrap();
+        let snapshot_dir = tempfile::tempdir().unwrap();
+        std::fs::copy(
+            &snapshot,
+            snapshot_dir.path().join(snapshot.file_name().unwrap()),
+        )
+        .unwrap();
         let options = RecoverOptions {
             repair: false,
             ..RecoverOptions::default()
         };
         let mut database = Database::for_restore(true);
-        recover(&RealDisk, alone.path(), &logs, &options, &mut database).unwrap();
+        recover(
+            &RealDisk,
+            snapshot_dir.path(),
+            &logs,
+            &options,
+            &mut database,
+        )
+        .unwrap();
         assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
-        images.push((database.tree.digest(), database.sessions));
+        states.push((database.tree.digest(), database.sessions));
     }
-    assert!(images.iter().all(|image| *image == images[0]));
+    assert!(states.iter().all(|state| *state == states[0]));
 }

@@ -14,7 +14,7 @@ use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer, ZkServerBuilder, zoo_cf
 /// The hash of `super:hunter2`.
 const SUPER_HASH: &str = "V1o6/gHR24bI2f+NOZanWPgr+eg=";
 
-fn session(server: &ZkServer) -> RawConnection {
+fn connect(server: &ZkServer) -> RawConnection {
     let session = RawConnection::session(server.addr().unwrap(), 10_000);
     session.unwrap().0
 }
@@ -34,18 +34,18 @@ fn watch_missing(client: &mut RawConnection, paths: impl Iterator<Item = String>
 async fn debug_output_has_no_secrets_or_node_data() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("myid"), "1").unwrap();
-    let reading = zoo_cfg::parse(&format!(
+    let parsed = zoo_cfg::parse(&format!(
         "dataDir={}\nclientPort=0\ninitLimit=5\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\n\
          zkServerLite.sessionSecret=hunter2-hunter2-hunter2\n\
          DigestAuthenticationProvider.superDigest=super:{SUPER_HASH}",
         dir.path().display()
     ));
-    assert!(reading.config.is_ok());
+    assert!(parsed.config.is_ok());
     let builder = ZkServer::builder().super_digest(format!("super:{SUPER_HASH}"));
-    let mut shown = vec![format!("{reading:?}"), format!("{builder:?}")];
+    let mut outputs = vec![format!("{parsed:?}"), format!("{builder:?}")];
 
     let server = builder.start().await.unwrap();
-    let mut client = session(&server);
+    let mut client = connect(&server);
     let auth = AuthPacket {
         auth_type: 0,
         scheme: "digest".into(),
@@ -55,14 +55,14 @@ async fn debug_output_has_no_secrets_or_node_data() {
     client.send_bytes(&auth).unwrap();
     assert_eq!(client.reply().unwrap().header.err, ErrorCode::OK);
     assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
-    shown.push(format!("{server:?}"));
-    shown.push(format!("{:?}", server.stop().await));
+    outputs.push(format!("{server:?}"));
+    outputs.push(format!("{:?}", server.stop().await));
 
     let ensemble = ZkEnsemble::start(1).await.unwrap();
-    let mut client = session(ensemble.member(0).unwrap());
+    let mut client = connect(ensemble.member(0).unwrap());
     assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
-    shown.push(format!("{ensemble:?}"));
-    for text in shown {
+    outputs.push(format!("{ensemble:?}"));
+    for text in outputs {
         // The last two are a byte array under a field of that name, and "hunter2" as numbers.
         for secret in ["hunter2", SUPER_HASH, "secret: Some([", "104, 117, 110"] {
             assert!(!text.contains(secret), "{secret} in {text:.2000}");
@@ -80,8 +80,8 @@ fn assert_private(path: &Path) -> Vec<String> {
     }
     assert_eq!(mode, "700", "{}", path.display());
     let entries = fs::read_dir(path).unwrap();
-    let below = entries.flat_map(|entry| assert_private(&entry.unwrap().path()));
-    below.collect()
+    let file_names = entries.flat_map(|entry| assert_private(&entry.unwrap().path()));
+    file_names.collect()
 }
 
 #[tokio::test]
@@ -95,7 +95,7 @@ async fn new_directories_and_files_are_private() {
     let ensemble = ZkEnsemble::builder().members(1).configure(small);
     let mut ensemble = ensemble.data_dir(root.join("zk")).start().await.unwrap();
     for server in [&server, ensemble.member(0).unwrap()] {
-        let mut client = session(server);
+        let mut client = connect(server);
         for _ in 0..20 {
             assert_eq!(client.create("/n", &[7; 1000], 2), ErrorCode::OK);
         }
@@ -122,7 +122,7 @@ async fn cve_2017_5637_watch_listings_are_disabled_by_default() {
 #[tokio::test]
 async fn cve_2017_5637_unread_watch_listings_do_not_stall_other_clients() {
     let server = ZkServer::start().await.unwrap();
-    let (addr, mut client) = (server.addr().unwrap(), session(&server));
+    let (addr, mut client) = (server.addr().unwrap(), connect(&server));
     // Each listing has 8 MB, which is more than the socket buffers hold.
     for batch in 0..10 {
         let paths = (0..100).map(|number| format!("/{batch}-{number:08000}"));
@@ -142,7 +142,7 @@ async fn cve_2017_5637_unread_watch_listings_do_not_stall_other_clients() {
 #[tokio::test]
 async fn watched_paths_cannot_forge_lines_in_listings() {
     let server = ZkServer::start().await.unwrap();
-    let mut client = session(&server);
+    let mut client = connect(&server);
     watch_missing(&mut client, ["/a\n0x1\n\t/forged".to_owned()].into_iter());
     for word in ["wchp", "wchc"] {
         let reply = four_letter(server.addr().unwrap(), word).unwrap();
@@ -152,10 +152,10 @@ async fn watched_paths_cannot_forge_lines_in_listings() {
 }
 
 #[tokio::test]
-async fn cve_2026_100300_quota_nodes_stop_neither_the_server_nor_its_restart() {
+async fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart() {
     let overflow = format!("count={0},bytes={0},countHardLimit={0}", i64::MAX);
     let negative = format!("count={0},bytes={0},byteHardLimit={0}", i64::MIN);
-    let texts = [
+    let payloads = [
         &b""[..],
         b"=,=;count",
         b"count=x,bytes=1e99",
@@ -164,7 +164,7 @@ async fn cve_2026_100300_quota_nodes_stop_neither_the_server_nor_its_restart() {
         negative.as_bytes(),
     ];
     // What follows `/zookeeper/quota`, parents first. The last two are not below it.
-    let subjects = [
+    let suffixes = [
         "",
         "/a",
         "/missing",
@@ -184,17 +184,17 @@ async fn cve_2026_100300_quota_nodes_stop_neither_the_server_nor_its_restart() {
             config.snap_count = snap_count;
         });
         let mut server = builder.start().await.unwrap();
-        assert_eq!(session(&server).create("/a", b"", 0), ErrorCode::OK);
-        for text in texts {
-            let mut client = session(&server);
-            for subject in subjects {
-                let parent = format!("/zookeeper/quota{subject}");
-                client.create(&parent, text, 0);
+        assert_eq!(connect(&server).create("/a", b"", 0), ErrorCode::OK);
+        for payload in payloads {
+            let mut client = connect(&server);
+            for suffix in suffixes {
+                let parent = format!("/zookeeper/quota{suffix}");
+                client.create(&parent, payload, 0);
                 for name in ["zookeeper_limits", "zookeeper_stats"] {
                     let path = format!("{parent}/{name}");
                     client.delete(&path);
-                    client.create(&path, text, 0);
-                    assert_eq!(client.set(&path, text), ErrorCode::OK, "{path}");
+                    client.create(&path, payload, 0);
+                    assert_eq!(client.set(&path, payload), ErrorCode::OK, "{path}");
                 }
             }
             assert_eq!(client.create("/a/n", b"data", 2), ErrorCode::OK);
@@ -202,6 +202,6 @@ async fn cve_2026_100300_quota_nodes_stop_neither_the_server_nor_its_restart() {
             assert_eq!(stopped.failure(), None);
             server = stopped.restart().await.unwrap();
         }
-        assert!(session(&server).get("/a/n0000000005").is_some());
+        assert!(connect(&server).get("/a/n0000000005").is_some());
     }
 }

@@ -11,7 +11,7 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Zxid};
 use zk_server_lite::pipeline::{Append, CloseReason, Database};
 
 #[test]
-fn a_node_lives_from_create_to_delete() {
+fn node_can_be_created_read_updated_and_deleted() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let (_, header, body) = harness.call(&mut client, OpCode::CREATE, &create("/a", "one", 0));
@@ -31,7 +31,7 @@ fn a_node_lives_from_create_to_delete() {
         assert_eq!(reply.data.as_deref(), Some(&b"one"[..]));
         assert_eq!(
             (reply.stat.czxid, reply.stat.ctime),
-            (Zxid(2), crate::support::WALL)
+            (Zxid(2), crate::support::START_WALL_MS)
         );
     });
     let set = SetDataRequest {
@@ -64,7 +64,7 @@ fn a_node_lives_from_create_to_delete() {
 }
 
 #[test]
-fn replies_wait_for_the_log_and_keep_their_order() {
+fn pipelined_replies_wait_for_log_and_keep_request_order() {
     let mut harness = Harness::new(config());
     let (mut writer, mut reader) = (harness.connect(), harness.connect());
     let get = PathWatchRequest {
@@ -112,7 +112,7 @@ fn replies_wait_for_the_log_and_keep_their_order() {
 }
 
 #[test]
-fn an_event_comes_before_the_reply_that_shows_its_change() {
+fn watch_event_precedes_reply_to_triggering_write() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let watch = PathWatchRequest {
@@ -137,9 +137,12 @@ fn an_event_comes_before_the_reply_that_shows_its_change() {
 }
 
 #[test]
-fn a_session_ends_with_its_ephemeral_nodes() {
+fn session_expiry_deletes_ephemeral_nodes() {
     let mut harness = Harness::new(config());
-    let (mut owner, mut other) = (harness.connect_for(1000), harness.connect_for(10_000));
+    let (mut owner, mut other) = (
+        harness.connect_with_timeout(1000),
+        harness.connect_with_timeout(10_000),
+    );
     for name in ["/e1", "/e2"] {
         assert_eq!(
             harness.code(&mut owner, OpCode::CREATE, &create(name, "", 1)),
@@ -158,41 +161,47 @@ fn a_session_ends_with_its_ephemeral_nodes() {
     assert_eq!(harness.engine.tree().ephemeral_count(), 2);
     harness.advance(300);
     assert_eq!(harness.engine.tree().ephemeral_count(), 0);
-    assert_eq!(harness.closed(&owner), Some(CloseReason::SessionExpired));
+    assert_eq!(
+        harness.close_reason(&owner),
+        Some(CloseReason::SessionExpired)
+    );
     assert!(
         matches!(&harness.received(&mut other)[..], [Received::Event(2, path, Zxid(5))] if path == "/e1")
     );
-    let mut again = harness.attach();
-    (again.session, again.passwd) = (owner.session, owner.passwd.clone());
-    let refused = harness.handshake(&mut again, 1000, Zxid(0)).unwrap();
-    assert_eq!((refused.timeout, refused.session_id), (0, SessionId(0)));
-    assert_eq!(harness.closed(&again), Some(CloseReason::SessionRejected));
+    let mut reconnected = harness.attach();
+    (reconnected.session, reconnected.passwd) = (owner.session, owner.passwd.clone());
+    let rejection = harness.handshake(&mut reconnected, 1000, Zxid(0)).unwrap();
+    assert_eq!((rejection.timeout, rejection.session_id), (0, SessionId(0)));
+    assert_eq!(
+        harness.close_reason(&reconnected),
+        Some(CloseReason::SessionRejected)
+    );
 }
 
 /// The list of a closeSession is what the session will own when it is applied, not what it owns now.
 #[test]
-fn a_session_ends_with_what_is_on_its_way() {
+fn close_session_accounts_for_in_flight_creates_and_deletes() {
     let mut harness = Harness::new(config());
-    let (mut ending, mut staying) = (harness.connect(), harness.connect());
+    let (mut closing, mut other) = (harness.connect(), harness.connect());
     for path in ["/kept", "/passed-on"] {
-        let made = harness.code(&mut ending, OpCode::CREATE, &create(path, "", 1));
-        assert_eq!(made, ErrorCode::OK);
+        let code = harness.code(&mut closing, OpCode::CREATE, &create(path, "", 1));
+        assert_eq!(code, ErrorCode::OK);
     }
-    let passed_on = DeleteRequest {
+    let delete_passed_on = DeleteRequest {
         path: "/passed-on".into(),
         version: -1,
     };
-    harness.send(&mut ending, OpCode::DELETE, &passed_on);
-    harness.send(&mut staying, OpCode::CREATE, &create("/passed-on", "", 1));
-    harness.send(&mut ending, OpCode::CREATE, &create("/late", "", 1));
-    harness.send(&mut ending, OpCode::CREATE, &create("/taken-back", "", 1));
-    let taken_back = DeleteRequest {
+    harness.send(&mut closing, OpCode::DELETE, &delete_passed_on);
+    harness.send(&mut other, OpCode::CREATE, &create("/passed-on", "", 1));
+    harness.send(&mut closing, OpCode::CREATE, &create("/late", "", 1));
+    harness.send(&mut closing, OpCode::CREATE, &create("/taken-back", "", 1));
+    let delete_taken_back = DeleteRequest {
         path: "/taken-back".into(),
         version: -1,
     };
-    harness.send(&mut ending, OpCode::DELETE, &taken_back);
+    harness.send(&mut closing, OpCode::DELETE, &delete_taken_back);
     harness.send(
-        &mut ending,
+        &mut closing,
         OpCode::CLOSE_SESSION,
         &crate::support::Raw(vec![]),
     );
@@ -201,63 +210,66 @@ fn a_session_ends_with_what_is_on_its_way() {
     let (_, txn, _) = decode_txn(&last.payload).expect("it decodes");
     let paths = ["/kept", "/late"].map(Into::into).to_vec();
     assert_eq!(txn, Txn::CloseSession { paths: Some(paths) });
-    let left: Vec<_> = harness.engine.tree().ephemerals(staying.session).collect();
-    assert_eq!(left, ["/passed-on"]);
+    let remaining: Vec<_> = harness.engine.tree().ephemerals(other.session).collect();
+    assert_eq!(remaining, ["/passed-on"]);
     assert_eq!(harness.engine.tree().ephemeral_count(), 1);
 }
 
 #[test]
-fn only_the_password_moves_a_session() {
+fn reconnect_requires_correct_password_and_known_zxid() {
     let mut harness = Harness::new(config());
     let client = harness.connect();
-    let mut thief = harness.attach();
-    (thief.session, thief.passwd) = (client.session, vec![1; 16].into());
+    let mut attacker = harness.attach();
+    (attacker.session, attacker.passwd) = (client.session, vec![1; 16].into());
     assert_eq!(
         harness
-            .handshake(&mut thief, 1000, Zxid(0))
+            .handshake(&mut attacker, 1000, Zxid(0))
             .unwrap()
             .timeout,
         0
     );
     assert_eq!(
-        harness.closed(&client),
+        harness.close_reason(&client),
         None,
         "a wrong password must not cut the rightful client"
     );
-    let mut again = harness.attach();
-    (again.session, again.passwd) = (client.session, client.passwd.clone());
+    let mut reconnected = harness.attach();
+    (reconnected.session, reconnected.passwd) = (client.session, client.passwd.clone());
     assert_eq!(
         harness
-            .handshake(&mut again, 7000, Zxid(0))
+            .handshake(&mut reconnected, 7000, Zxid(0))
             .unwrap()
             .timeout,
         7000
     );
-    assert_eq!(harness.closed(&client), Some(CloseReason::SessionMoved));
-    assert_eq!(harness.closed(&again), None);
+    assert_eq!(
+        harness.close_reason(&client),
+        Some(CloseReason::SessionMoved)
+    );
+    assert_eq!(harness.close_reason(&reconnected), None);
     let mut ahead = harness.attach();
     assert_eq!(harness.handshake(&mut ahead, 1000, Zxid(99)), None);
-    assert_eq!(harness.closed(&ahead), Some(CloseReason::ClientAhead));
+    assert_eq!(harness.close_reason(&ahead), Some(CloseReason::ClientAhead));
 }
 
 /// Whoever starts the server draws where ids begin. Should it be the same place twice, nobody gets what others had: neither
 /// the sessions that live nor those that are over, whose clients may still come back.
 #[test]
-fn an_id_is_not_given_again_though_a_start_draws_the_same() {
+fn session_ids_are_not_reused_after_restart_with_same_seed() {
     let mut log = Vec::new();
-    let mut had = BTreeMap::new();
-    for life in 0..4 {
+    let mut issued = BTreeMap::new();
+    for run in 0..4 {
         let mut database = Database::empty(true);
         for append in &log {
             let append: &Append = append;
             let (header, txn, digest) = decode_txn(&append.payload).unwrap();
             database.replay(&header, &txn, digest);
         }
-        let mut harness = Harness::with(config(), database);
+        let mut harness = Harness::with_database(config(), database);
         for number in 0..6 {
             let mut client = harness.connect();
-            let former = had.insert(client.session, client.passwd.clone());
-            assert_eq!(former, None, "{} in life {life}", client.session);
+            let previous = issued.insert(client.session, client.passwd.clone());
+            assert_eq!(previous, None, "{} in life {run}", client.session);
             if number % 2 == 1 {
                 harness.call(&mut client, OpCode::CLOSE_SESSION, &Request::Empty);
             }
@@ -265,11 +277,11 @@ fn an_id_is_not_given_again_though_a_start_draws_the_same() {
         log.append(&mut harness.log);
     }
     // What the top byte says stays: one server, one range.
-    assert!(had.keys().all(|id| id.0 >> 56 == 1));
+    assert!(issued.keys().all(|id| id.0 >> 56 == 1));
 }
 
 #[test]
-fn fs_i9_a_session_reads_what_it_wrote_on_an_earlier_connection() {
+fn fs_i9_session_reads_its_own_writes_across_reconnects() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let get = PathWatchRequest {
@@ -279,31 +291,31 @@ fn fs_i9_a_session_reads_what_it_wrote_on_an_earlier_connection() {
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
     // The log is slow, the client gives the connection up and comes again, three times. The server hears of the end of the
     // second connection before it sees the third.
-    let mut again: Vec<Client> = Vec::new();
+    let mut reconnects: Vec<Client> = Vec::new();
     for _ in 0..3 {
-        if let [_, second] = &again[..] {
+        if let [_, second] = &reconnects[..] {
             harness.engine.detach(second.conn);
         }
         let mut next = harness.attach();
-        let mut hello = BytesMut::new();
+        let mut connect_request = BytesMut::new();
         ConnectRequest {
             timeout: 5000,
             session_id: client.session,
             passwd: client.passwd.clone().into(),
             ..ConnectRequest::default()
         }
-        .encode(&mut hello);
-        harness.frame(&next, hello.freeze());
+        .encode(&mut connect_request);
+        harness.send_frame(&next, connect_request.freeze());
         assert!(harness.next_frame(&mut next).is_some(), "attached at once");
-        again.push(next);
+        reconnects.push(next);
     }
-    let mut last = again.pop().expect("three were made");
+    let mut last = reconnects.pop().expect("three were made");
     let read = harness.send(&mut last, OpCode::GET_DATA, &get);
     let second = harness.send(&mut last, OpCode::CREATE, &create("/b", "", 0));
     let after = harness.send(&mut last, OpCode::GET_DATA, &get);
     assert_eq!(harness.received(&mut last), [], "the write comes first");
     harness.commit();
-    let answers: Vec<_> = harness
+    let replies: Vec<_> = harness
         .received(&mut last)
         .into_iter()
         .map(|received| match received {
@@ -312,12 +324,16 @@ fn fs_i9_a_session_reads_what_it_wrote_on_an_earlier_connection() {
         })
         .collect();
     let ok = ErrorCode::OK;
-    assert_eq!(answers, [(read, ok), (second, ok), (after, ok)]);
-    assert_eq!(harness.received(&mut again[0]), [], "it lost the session");
+    assert_eq!(replies, [(read, ok), (second, ok), (after, ok)]);
+    assert_eq!(
+        harness.received(&mut reconnects[0]),
+        [],
+        "it lost the session"
+    );
 }
 
 #[test]
-fn a_multi_is_all_or_nothing() {
+fn multi_is_atomic() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let op = |path: &'static str| {

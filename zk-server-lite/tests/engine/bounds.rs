@@ -45,19 +45,19 @@ fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flag
     }
 }
 
-/// A call of the engine is a piece: the step that spends the budget may go beyond it by `step` items, and as many kilobytes.
+/// A call of the engine is a piece: the step that spends the budget may go beyond it by `slack` items, and as many kilobytes.
 #[track_caller]
-fn piece<T>(harness: &mut Harness, step: u64, call: impl FnOnce(&mut Harness) -> T) -> T {
+fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Harness) -> T) -> T {
     let before = harness.engine.work();
     let result = call(harness);
-    let done = harness.engine.work().since(before);
+    let work = harness.engine.work().since(before);
     assert!(
-        done.items <= Budget::DEFAULT_LIMIT.items + step,
-        "{done:?} in one piece"
+        work.items <= Budget::DEFAULT_LIMIT.items + slack,
+        "{work:?} in one piece"
     );
     assert!(
-        done.bytes <= Budget::DEFAULT_LIMIT.bytes + (step << 10),
-        "{done:?} in one piece"
+        work.bytes <= Budget::DEFAULT_LIMIT.bytes + (slack << 10),
+        "{work:?} in one piece"
     );
     result
 }
@@ -65,70 +65,81 @@ fn piece<T>(harness: &mut Harness, step: u64, call: impl FnOnce(&mut Harness) ->
 /// Lets the log force everything and the engine do all that follows, each call a piece. `between` has the lock in between.
 /// Returns how many pieces it took.
 #[track_caller]
-fn finish(harness: &mut Harness, step: u64, mut between: impl FnMut(&mut Harness)) -> usize {
-    let mut pieces = 0;
+fn run_until_idle(
+    harness: &mut Harness,
+    slack: u64,
+    mut between: impl FnMut(&mut Harness),
+) -> usize {
+    let mut batches = 0;
     loop {
-        piece(harness, step, Harness::force);
-        pieces += 1;
-        if !harness.engine.has_pending() && !harness.offer() {
-            return pieces;
+        within_budget(harness, slack, Harness::fsync);
+        batches += 1;
+        if !harness.engine.has_pending() && !harness.offer_frames() {
+            return batches;
         }
         between(harness);
-        piece(harness, step, |harness| {
+        within_budget(harness, slack, |harness| {
             harness.engine.run_pending(harness.now(), harness.wall());
         });
-        pieces += 1;
+        batches += 1;
     }
 }
 
 /// Begins sessions that have ten ephemeral nodes each.
-fn crowd(harness: &mut Harness, sessions: usize) -> Vec<Client> {
-    let begin = |number| {
-        let mut client = harness.connect_for(1000);
+fn open_sessions(harness: &mut Harness, sessions: usize) -> Vec<Client> {
+    let open_session = |number| {
+        let mut client = harness.connect_with_timeout(1000);
         let paths: Vec<_> = (0..10)
             .map(|node| format!("/member-{number:06}-{node}"))
             .collect();
         create_all(harness, &mut client, &paths, 1);
         client
     };
-    (0..sessions).map(begin).collect()
+    (0..sessions).map(open_session).collect()
 }
 
 #[test]
 #[ignore = "slow: 15,000 sessions"]
-fn sessions_that_end_together_let_others_in_between() {
+fn mass_session_expiry_does_not_block_other_clients() {
     const SESSIONS: usize = 15_000;
     let mut harness = Harness::new(config());
-    let mut other = harness.connect_for(10_000);
+    let mut other = harness.connect_with_timeout(10_000);
     let nodes = harness.engine.tree().node_count();
-    let mut crowd = crowd(&mut harness, SESSIONS);
+    let mut clients = open_sessions(&mut harness, SESSIONS);
     assert_eq!(harness.engine.tree().ephemeral_count(), 10 * SESSIONS);
     harness.now_ms = harness.engine.next_deadline().unwrap().as_millis();
-    piece(&mut harness, 50, |harness| {
+    within_budget(&mut harness, 50, |harness| {
         harness.engine.tick(harness.now(), harness.wall());
     });
     assert!(harness.engine.session_count() > SESSIONS / 2);
     // Nobody is saved by having to wait for the end.
-    let last = crowd.last_mut().unwrap();
+    let last = clients.last_mut().unwrap();
     harness.send(last, OpCode::PING, &crate::support::Raw(vec![]));
     assert!(matches!(
         &harness.received(last)[..],
         [Received::Reply(header, _)] if header.err == ErrorCode::SESSION_EXPIRED
     ));
     let mut served = 0;
-    let pieces = finish(&mut harness, 50, |harness| {
+    let batches = run_until_idle(&mut harness, 50, |harness| {
         harness.send(&mut other, OpCode::EXISTS, &read("/", false));
         assert_eq!(harness.received(&mut other).len(), 1);
         served += 1;
     });
-    assert!(pieces > 100 && served >= pieces / 2, "{served} of {pieces}");
+    assert!(
+        batches > 100 && served >= batches / 2,
+        "{served} of {batches}"
+    );
     assert_eq!(harness.engine.tree().node_count(), nodes);
     assert_eq!(harness.engine.session_count(), 1);
-    assert!(crowd.iter().all(|client| harness.closed(client).is_some()));
+    assert!(
+        clients
+            .iter()
+            .all(|client| harness.close_reason(client).is_some())
+    );
 }
 
 #[test]
-fn a_group_of_the_log_is_applied_in_pieces_and_in_order() {
+fn large_group_commit_is_applied_in_batches_and_in_order() {
     const WRITES: usize = 10_000;
     let mut harness = Harness::new(EngineConfig {
         global_outstanding_limit: 4 * WRITES,
@@ -143,8 +154,8 @@ fn a_group_of_the_log_is_applied_in_pieces_and_in_order() {
         harness.send(client, OpCode::SET_DATA, &set("/a", data));
         harness.send(client, OpCode::GET_DATA, &read("/a", false));
     }
-    let pieces = finish(&mut harness, 10, |_| ());
-    assert!(pieces >= 10, "{pieces}");
+    let batches = run_until_idle(&mut harness, 10, |_| ());
+    assert!(batches >= 10, "{batches}");
     for client in &mut clients {
         let received = harness.received(client);
         assert_eq!(received.len(), WRITES);
@@ -164,7 +175,7 @@ fn a_group_of_the_log_is_applied_in_pieces_and_in_order() {
 }
 
 #[test]
-fn an_event_for_very_many_is_told_in_pieces_and_before_anything_else() {
+fn event_for_many_watchers_is_delivered_in_batches_and_in_order() {
     const WATCHERS: usize = 20_000;
     let mut harness = Harness::new(config());
     let mut writer = harness.connect();
@@ -174,7 +185,7 @@ fn an_event_for_very_many_is_told_in_pieces_and_before_anything_else() {
         harness.call(watcher, OpCode::GET_DATA, &read("/a", true));
     }
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));
-    piece(&mut harness, 50, Harness::force);
+    within_budget(&mut harness, 50, Harness::fsync);
     assert_eq!(harness.received(&mut writer).len(), 1, "it need not wait");
     let changed = harness.engine.tree().last_zxid();
     let event = Received::Event(3, "/a".to_owned(), changed);
@@ -189,42 +200,48 @@ fn an_event_for_very_many_is_told_in_pieces_and_before_anything_else() {
     }
     // A later change may not come before it either.
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));
-    let pieces = finish(&mut harness, 50, |_| ());
-    assert!(pieces >= WATCHERS / 1000, "{pieces}");
-    let again = Received::Event(3, "/a".to_owned(), Zxid(changed.0 + 1));
+    let batches = run_until_idle(&mut harness, 50, |_| ());
+    assert!(batches >= WATCHERS / 1000, "{batches}");
+    let second_event = Received::Event(3, "/a".to_owned(), Zxid(changed.0 + 1));
     for (number, watcher) in watchers.iter_mut().enumerate() {
-        let asked = [early, late].contains(&number);
-        let expected = if asked { again.clone() } else { event.clone() };
+        let watched_again = [early, late].contains(&number);
+        let expected = if watched_again {
+            second_event.clone()
+        } else {
+            event.clone()
+        };
         assert_eq!(harness.received(watcher), [expected], "{number}");
     }
     assert_eq!(harness.engine.watch_count(), 0);
 }
 
 #[test]
-fn a_connection_with_very_many_watches_is_forgotten_in_pieces() {
+fn watches_of_closed_connection_are_removed_in_batches() {
     const WATCHES: usize = 100_000;
     let mut harness = Harness::new(config());
-    let (mut gone, mut stays) = (harness.connect(), harness.connect());
+    let (mut disconnected, mut other) = (harness.connect(), harness.connect());
     for number in 0..WATCHES {
         let path = format!("/item-{number:06}");
-        harness.send(&mut gone, OpCode::EXISTS, &read(&path, true));
+        harness.send(&mut disconnected, OpCode::EXISTS, &read(&path, true));
     }
     let last = format!("/item-{:06}", WATCHES - 1);
-    harness.send(&mut stays, OpCode::EXISTS, &read(&last, true));
-    harness.received(&mut stays);
+    harness.send(&mut other, OpCode::EXISTS, &read(&last, true));
+    harness.received(&mut other);
     assert_eq!(harness.engine.watch_count(), WATCHES + 1);
-    piece(&mut harness, 0, |harness| harness.engine.detach(gone.conn));
-    harness.call(&mut stays, OpCode::CREATE, &create(&last, 0));
-    let pieces = finish(&mut harness, 10, |_| ());
+    within_budget(&mut harness, 0, |harness| {
+        harness.engine.detach(disconnected.conn)
+    });
+    harness.call(&mut other, OpCode::CREATE, &create(&last, 0));
+    let batches = run_until_idle(&mut harness, 10, |_| ());
     assert_eq!(harness.engine.watch_count(), 0);
-    println!("{pieces} pieces");
+    println!("{batches} pieces");
 }
 
 #[test]
-fn very_many_watches_are_set_again_in_pieces_while_others_write() {
+fn large_set_watches_runs_in_batches_without_blocking_other_writers() {
     const WATCHES: usize = 100_000;
     let mut harness = Harness::new(config());
-    let (mut back, mut other) = (harness.connect(), harness.connect());
+    let (mut reconnected, mut other) = (harness.connect(), harness.connect());
     let paths: Vec<_> = (0..WATCHES).map(|number| format!("/{number:05}")).collect();
     create_all(&mut harness, &mut other, &paths[..10], 0);
     let seen = harness.engine.tree().last_zxid();
@@ -245,37 +262,43 @@ fn very_many_watches_are_set_again_in_pieces_while_others_write() {
         ),
         ..SetWatches2::default()
     };
-    let asked = piece(&mut harness, 2000, |harness| {
-        harness.send(&mut back, OpCode::SET_WATCHES2, &request)
+    let set_watches_xid = within_budget(&mut harness, 2000, |harness| {
+        harness.send(&mut reconnected, OpCode::SET_WATCHES2, &request)
     });
     // Another's write does not wait, and is seen by what is registered after it.
     let last = paths.last().unwrap();
     harness.send(&mut other, OpCode::CREATE, &create(last, 0));
-    piece(&mut harness, 300, Harness::force);
+    within_budget(&mut harness, 300, Harness::fsync);
     assert_eq!(harness.received(&mut other).len(), 1);
     assert!(harness.engine.watch_count() < WATCHES / 2);
     // Its own does.
-    let own = harness.send(&mut back, OpCode::CREATE, &create("/own", 0));
-    finish(&mut harness, 300, |_| ());
-    let received = harness.received(&mut back);
-    let told = [
+    let create_xid = harness.send(&mut reconnected, OpCode::CREATE, &create("/own", 0));
+    run_until_idle(&mut harness, 300, |_| ());
+    let received = harness.received(&mut reconnected);
+    let events = [
         Received::Event(3, paths[0].clone(), Zxid(-1)),
         Received::Event(1, last.clone(), Zxid(-1)),
     ];
-    assert_eq!(received[..2], told);
-    let answered: Vec<_> = received[2..]
+    assert_eq!(received[..2], events);
+    let replies: Vec<_> = received[2..]
         .iter()
         .map(|received| match received {
             Received::Reply(header, _) => (header.xid, header.err),
             event @ Received::Event(..) => panic!("{event:?}"),
         })
         .collect();
-    assert_eq!(answered, [(asked, ErrorCode::OK), (own, ErrorCode::OK)]);
+    assert_eq!(
+        replies,
+        [
+            (set_watches_xid, ErrorCode::OK),
+            (create_xid, ErrorCode::OK)
+        ]
+    );
     assert_eq!(harness.engine.watch_count(), WATCHES - 2);
 }
 
 #[test]
-fn very_many_connections_that_waited_for_the_log_are_read_again_in_pieces() {
+fn connections_paused_by_slow_log_resume_in_batches() {
     const CONNECTIONS: usize = 5000;
     let mut harness = Harness::new(EngineConfig {
         global_outstanding_limit: 100,
@@ -286,15 +309,18 @@ fn very_many_connections_that_waited_for_the_log_are_read_again_in_pieces() {
     // The log is slow. One request of each connection is taken; the next waits, but for those who came first.
     let frame = frame(OpCode::CREATE, &create("/a", 0));
     let (now, wall) = (harness.now(), harness.wall());
-    let mut taken = 0;
+    let mut accepted = 0;
     for client in &clients {
         for _ in 0..2 {
-            taken += usize::from(harness.engine.handle_frame(client.conn, &frame, now, wall));
+            accepted += usize::from(harness.engine.handle_frame(client.conn, &frame, now, wall));
         }
     }
-    assert!((CONNECTIONS..CONNECTIONS + 100).contains(&taken), "{taken}");
-    let pieces = finish(&mut harness, 10, |_| ());
-    assert!(pieces >= CONNECTIONS / 1000, "{pieces}");
+    assert!(
+        (CONNECTIONS..CONNECTIONS + 100).contains(&accepted),
+        "{accepted}"
+    );
+    let batches = run_until_idle(&mut harness, 10, |_| ());
+    assert!(batches >= CONNECTIONS / 1000, "{batches}");
     let mut dirty = Vec::new();
     harness.engine.take_dirty(&mut dirty);
     assert_eq!(dirty.len(), CONNECTIONS);
@@ -306,14 +332,14 @@ fn very_many_connections_that_waited_for_the_log_are_read_again_in_pieces() {
 }
 
 #[test]
-fn the_sweep_looks_at_few_nodes_at_a_time() {
+fn container_sweep_runs_in_batches() {
     const CONTAINERS: usize = 20_000;
     let mut harness = Harness::new(EngineConfig {
         container_check_interval: Duration::from_secs(1),
         container_max_per_minute: u32::MAX,
         ..config()
     });
-    let mut client = harness.connect_for(10_000);
+    let mut client = harness.connect_with_timeout(10_000);
     let nodes = harness.engine.tree().node_count();
     let paths: Vec<_> = (0..CONTAINERS)
         .map(|number| format!("/container-{number:06}"))
@@ -335,19 +361,19 @@ fn the_sweep_looks_at_few_nodes_at_a_time() {
         harness.call(&mut client, OpCode::DELETE, &delete);
     }
     harness.now_ms += 1000;
-    piece(&mut harness, 10, |harness| {
+    within_budget(&mut harness, 10, |harness| {
         harness.engine.tick(harness.now(), harness.wall());
     });
-    let mut pieces = finish(&mut harness, 10, |_| ());
+    let mut batches = run_until_idle(&mut harness, 10, |_| ());
     // It deletes at its pace, so time has to pass.
     while harness.engine.next_deadline().unwrap().since(harness.now()) < Duration::from_millis(1) {
         harness.now_ms += 5;
-        piece(&mut harness, 10, |harness| {
+        within_budget(&mut harness, 10, |harness| {
             harness.engine.tick(harness.now(), harness.wall());
         });
-        pieces += finish(&mut harness, 10, |_| ());
+        batches += run_until_idle(&mut harness, 10, |_| ());
     }
-    assert!(pieces >= CONTAINERS / 1000, "{pieces}");
+    assert!(batches >= CONTAINERS / 1000, "{batches}");
     assert_eq!(harness.engine.tree().node_count(), nodes + CONTAINERS / 2);
 }
 
@@ -359,7 +385,7 @@ fn frame(op: OpCode, body: &impl Encode) -> Bytes {
 }
 
 /// A client that never pauses has its turn: the engine takes a piece of its requests, or as many as it wants.
-fn feed(harness: &mut Harness, client: &Client, frame: &Bytes) {
+fn flood(harness: &mut Harness, client: &Client, frame: &Bytes) {
     let budget = Budget::new(harness.engine.work());
     let (now, wall) = (harness.now(), harness.wall());
     while !budget.is_spent(harness.engine.work())
@@ -369,31 +395,35 @@ fn feed(harness: &mut Harness, client: &Client, frame: &Bytes) {
 
 /// Writers that never pause leave always something that is safe and not applied. All else must get its turn beside that.
 #[test]
-fn steady_writes_hold_up_neither_events_nor_the_end_of_sessions() {
+fn continuous_writes_do_not_starve_events_or_session_expiry() {
     const WATCHERS: usize = 40;
     const ROUNDS: u64 = 500;
     let mut harness = Harness::new(config());
-    let mut writers: Vec<_> = (0..4).map(|_| harness.connect_for(10_000)).collect();
+    let mut writers: Vec<_> = (0..4)
+        .map(|_| harness.connect_with_timeout(10_000))
+        .collect();
     harness.call(&mut writers[0], OpCode::CREATE, &create("/a", 0));
     harness.call(&mut writers[0], OpCode::CREATE, &create("/b", 0));
-    let mut watchers: Vec<_> = (0..WATCHERS).map(|_| harness.connect_for(10_000)).collect();
+    let mut watchers: Vec<_> = (0..WATCHERS)
+        .map(|_| harness.connect_with_timeout(10_000))
+        .collect();
     for watcher in &mut watchers {
         harness.call(watcher, OpCode::GET_DATA, &read("/a", true));
     }
-    let mut silent = harness.connect_for(200);
+    let mut silent = harness.connect_with_timeout(200);
     harness.call(&mut silent, OpCode::CREATE, &create("/silent", 1));
-    let mut gone = harness.connect();
-    harness.call(&mut gone, OpCode::EXISTS, &read("/nowhere", true));
-    harness.engine.detach(gone.conn);
+    let mut disconnected = harness.connect();
+    harness.call(&mut disconnected, OpCode::EXISTS, &read("/nowhere", true));
+    harness.engine.detach(disconnected.conn);
     harness.send(&mut writers[0], OpCode::SET_DATA, &set("/a", Bytes::new()));
     let ops = (0..10).map(|_| MultiOp::SetData(set("/b", Bytes::new())));
     let request = frame(OpCode::MULTI, &MultiRequest { ops: ops.collect() });
-    let mut told = vec![false; WATCHERS];
+    let mut notified = vec![false; WATCHERS];
     for round in 0..ROUNDS {
         // As the threads of a server that is never idle take the lock in turns: a connection, the log, the rest.
         let writer = &writers[round as usize % 4];
-        feed(&mut harness, writer, &request);
-        harness.force();
+        flood(&mut harness, writer, &request);
+        harness.fsync();
         if let Some(out) = harness.engine.output(writer.conn) {
             out.clear();
         }
@@ -404,21 +434,21 @@ fn steady_writes_hold_up_neither_events_nor_the_end_of_sessions() {
         if harness
             .engine
             .next_deadline()
-            .is_some_and(|at| at <= harness.now())
+            .is_some_and(|deadline| deadline <= harness.now())
         {
             harness.engine.tick(harness.now(), harness.wall());
         }
-        for (watcher, told) in watchers.iter_mut().zip(&mut told) {
-            *told |= !harness.received(watcher).is_empty();
+        for (watcher, notified) in watchers.iter_mut().zip(&mut notified) {
+            *notified |= !harness.received(watcher).is_empty();
         }
-        if told.iter().all(|told| *told) && harness.closed(&silent).is_some() {
+        if notified.iter().all(|notified| *notified) && harness.close_reason(&silent).is_some() {
             return;
         }
     }
     panic!(
         "{} told, silent {:?}, {} outstanding, {} watches",
-        told.iter().filter(|told| **told).count(),
-        harness.closed(&silent),
+        notified.iter().filter(|notified| **notified).count(),
+        harness.close_reason(&silent),
         harness.engine.outstanding(),
         harness.engine.watch_count(),
     );
@@ -426,7 +456,7 @@ fn steady_writes_hold_up_neither_events_nor_the_end_of_sessions() {
 
 /// Who reads behind a write of its own, and never pauses, has always a request that waits for its turn.
 #[test]
-fn steady_reads_hold_up_no_write() {
+fn continuous_reads_do_not_starve_writes() {
     let mut harness = Harness::new(config());
     let (mut reader, mut writer) = (harness.connect(), harness.connect());
     harness.call(&mut reader, OpCode::CREATE, &create("/a", 0));
@@ -435,26 +465,26 @@ fn steady_reads_hold_up_no_write() {
     let get = frame(OpCode::GET_DATA, &read("/a", false));
     harness.send(&mut reader, OpCode::CREATE, &create("/b", 0));
     harness.send(&mut writer, OpCode::SET_DATA, &set("/", Bytes::new()));
-    let mut answered = 0;
+    let mut completed = 0;
     for _ in 0..200 {
-        feed(&mut harness, &reader, &get);
-        harness.force();
+        flood(&mut harness, &reader, &get);
+        harness.fsync();
         if let Some(out) = harness.engine.output(reader.conn) {
             out.clear();
         }
         harness.engine.run_pending(harness.now(), harness.wall());
         if !harness.received(&mut writer).is_empty() {
-            answered += 1;
+            completed += 1;
             harness.send(&mut writer, OpCode::SET_DATA, &set("/", Bytes::new()));
         }
     }
-    assert!(answered > 20, "{answered} answers");
+    assert!(completed > 20, "{completed} answers");
 }
 
 #[test]
-fn a_snapshot_looks_at_few_nodes_bytes_and_lists_at_a_time() {
+fn snapshot_serializes_acls_and_nodes_in_bounded_batches() {
     const CHILDREN: usize = 20_000;
-    const PIECE: Work = Work {
+    const BATCH_LIMIT: Work = Work {
         items: 400,
         bytes: 128 << 10,
     };
@@ -467,10 +497,10 @@ fn a_snapshot_looks_at_few_nodes_bytes_and_lists_at_a_time() {
     let large = Bytes::from(vec![7; 1 << 20]);
     for (number, path) in paths.iter().enumerate().step_by(1000) {
         harness.call(&mut client, OpCode::SET_DATA, &set(path, large.clone()));
-        for list in 0..100 {
-            let id = Id::new("ip", format!("10.{}.{list}.0/24", number / 1000));
+        for acl_number in 0..100 {
+            let id = Id::new("ip", format!("10.{}.{acl_number}.0/24", number / 1000));
             let acl = SetAclRequest {
-                path: paths[number + list].as_str().into(),
+                path: paths[number + acl_number].as_str().into(),
                 acl: Some(vec![Acl {
                     perms: Perms::READ,
                     id,
@@ -482,31 +512,31 @@ fn a_snapshot_looks_at_few_nodes_bytes_and_lists_at_a_time() {
     }
     let tree = harness.engine.tree();
     let mut cursor = tree.start_snapshot();
-    let (mut out, mut pieces) = (BytesMut::new(), 0);
-    while !tree.snapshot_acls(&mut cursor, PIECE, &mut out) {
-        assert!(out.len() as u64 <= PIECE.bytes + 100);
+    let (mut out, mut batches) = (BytesMut::new(), 0);
+    while !tree.snapshot_acls(&mut cursor, BATCH_LIMIT, &mut out) {
+        assert!(out.len() as u64 <= BATCH_LIMIT.bytes + 100);
         out.clear();
-        pieces += 1;
+        batches += 1;
     }
     // The one of ZooKeeper's own configuration, and the one that closes a node.
     assert_eq!(cursor.acl_count(), CHILDREN / 10 + 2);
-    assert!(pieces >= CHILDREN / 10 / 400, "{pieces}");
-    let (mut bytes, mut pieces) = (0, 0);
+    assert!(batches >= CHILDREN / 10 / 400, "{batches}");
+    let (mut bytes, mut batches) = (0, 0);
     out.clear();
-    while !tree.snapshot_nodes(&mut cursor, PIECE, &mut out) {
-        assert!(out.len() <= PIECE.bytes as usize + large.len() + 200);
+    while !tree.snapshot_nodes(&mut cursor, BATCH_LIMIT, &mut out) {
+        assert!(out.len() <= BATCH_LIMIT.bytes as usize + large.len() + 200);
         bytes += out.len();
         out.clear();
-        pieces += 1;
+        batches += 1;
     }
     assert!(bytes > CHILDREN / 1000 * large.len());
     // Each child is noted, and each is written.
-    assert!(pieces >= 2 * CHILDREN / 400, "{pieces}");
+    assert!(batches >= 2 * CHILDREN / 400, "{batches}");
 }
 
 /// An access list of `auth` is logged with all identities of its client: five bytes that become sixty thousand.
 #[test]
-fn short_requests_with_long_records_are_prepared_in_pieces() {
+fn small_requests_with_large_txns_are_prepared_in_batches() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     for number in 0..100 {
@@ -527,8 +557,8 @@ fn short_requests_with_long_records_are_prepared_in_pieces() {
     };
     let request = frame(OpCode::CREATE, &request);
     let mut records = Vec::new();
-    piece(&mut harness, 100, |harness| {
-        feed(harness, &client, &request)
+    within_budget(&mut harness, 100, |harness| {
+        flood(harness, &client, &request)
     });
     harness.engine.take_appends(&mut records);
     let bytes: usize = records.iter().map(|record| record.payload.len()).sum();
@@ -541,20 +571,20 @@ fn short_requests_with_long_records_are_prepared_in_pieces() {
 
 /// Whether its client ends it or it expires, a session with very many nodes keeps nobody waiting.
 #[test]
-fn the_nodes_of_a_session_that_ends_go_in_pieces() {
+fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
     const NODES: usize = 20_000;
     let mut harness = Harness::new(config());
     let before = harness.engine.tree().node_count();
     let paths: Vec<_> = (0..NODES).map(|node| format!("/node-{node}")).collect();
-    for closes in [true, false] {
-        let mut other = harness.connect_for(10_000);
-        let mut client = harness.connect_for(1000);
+    for explicit_close in [true, false] {
+        let mut other = harness.connect_with_timeout(10_000);
+        let mut client = harness.connect_with_timeout(1000);
         create_all(&mut harness, &mut client, &paths, 1);
         // Something is on its way when the end comes.
         harness.send(&mut client, OpCode::CREATE, &create("/last", 1));
         harness.send(&mut other, OpCode::SET_DATA, &set("/node-0", Bytes::new()));
-        if closes {
-            piece(&mut harness, 10, |harness| {
+        if explicit_close {
+            within_budget(&mut harness, 10, |harness| {
                 harness.send(
                     &mut client,
                     OpCode::CLOSE_SESSION,
@@ -563,19 +593,19 @@ fn the_nodes_of_a_session_that_ends_go_in_pieces() {
             });
             harness.send(&mut client, OpCode::EXISTS, &read("/", false));
         } else {
-            assert!(piece(&mut harness, 10, |harness| {
+            assert!(within_budget(&mut harness, 10, |harness| {
                 let (now, wall) = (harness.now(), harness.wall());
                 harness.engine.expire_session(client.session, wall, now)
             }));
         }
-        let pieces = finish(&mut harness, 1100, |_| ());
-        assert!(pieces > NODES / 1000, "{pieces}");
+        let batches = run_until_idle(&mut harness, 1100, |_| ());
+        assert!(batches > NODES / 1000, "{batches}");
         assert_eq!(harness.engine.tree().node_count(), before);
-        assert!(harness.closed(&client).is_some());
+        assert!(harness.close_reason(&client).is_some());
         let received = harness.received(&mut client);
         let last = received.last();
-        let is_answer = |last: &Received| matches!(last, Received::Reply(header, _) if header.err == ErrorCode::OK);
-        assert!(!closes || last.is_some_and(is_answer), "{last:?}");
+        let is_ok_reply = |last: &Received| matches!(last, Received::Reply(header, _) if header.err == ErrorCode::OK);
+        assert!(!explicit_close || last.is_some_and(is_ok_reply), "{last:?}");
         assert_eq!(harness.received(&mut other).len(), 1);
         harness.call(
             &mut other,
@@ -588,7 +618,7 @@ fn the_nodes_of_a_session_that_ends_go_in_pieces() {
 
 /// What deletes the nodes of a session is no longer than a log takes, however long their paths are.
 #[test]
-fn long_paths_of_a_session_that_ends_fit_into_the_log() {
+fn close_session_with_long_ephemeral_paths_keeps_txns_bounded() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     for node in 0..12 {
@@ -610,7 +640,7 @@ fn long_paths_of_a_session_that_ends_fit_into_the_log() {
 }
 
 #[test]
-fn a_list_of_few_ephemeral_nodes_does_not_look_at_all() {
+fn get_ephemerals_scans_only_nodes_matching_prefix() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let paths: Vec<_> = (0..20_000).map(|node| format!("/node-{node}")).collect();

@@ -10,7 +10,7 @@ use zk_proto::txn::NodeEntry;
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, StatPersisted, Zxid};
 use zk_server_lite::pipeline::{CloseReason, Database, EngineConfig};
 
-fn open() -> Option<Vec<Acl>> {
+fn open_acl() -> Option<Vec<Acl>> {
     Some(vec![Acl::open_unsafe()])
 }
 
@@ -34,7 +34,7 @@ fn create_ttl(path: &str, flags: i32, ttl: i64) -> Request<'_> {
     Request::CreateTtl(CreateTtlRequest {
         path: path.into(),
         data: None,
-        acl: open(),
+        acl: open_acl(),
         flags,
         ttl,
     })
@@ -64,25 +64,25 @@ fn set_acl(path: &str, acl: Option<Vec<Acl>>, version: i32) -> Request<'_> {
 }
 
 /// Nodes that most rows need: `/p` with a child, `/locked` that nobody may touch with a child, `/e` ephemeral.
-fn scene(config: EngineConfig) -> (Harness, Client) {
+fn setup(config: EngineConfig) -> (Harness, Client) {
     let mut harness = Harness::new(config);
     let mut client = harness.connect();
-    let nobody = || Some(vec![acl(31, "digest", "no:body")]);
-    for (path, list, flags) in [
-        ("/p", open(), 0),
-        ("/p/c", open(), 0),
-        ("/locked", open(), 0),
-        ("/locked/c", nobody(), 0),
-        ("/e", open(), 1),
+    let inaccessible = || Some(vec![acl(31, "digest", "no:body")]);
+    for (path, node_acl, flags) in [
+        ("/p", open_acl(), 0),
+        ("/p/c", open_acl(), 0),
+        ("/locked", open_acl(), 0),
+        ("/locked/c", inaccessible(), 0),
+        ("/e", open_acl(), 1),
     ] {
-        let request = create(Some(path), list, flags);
+        let request = create(Some(path), node_acl, flags);
         assert_eq!(
             harness.code(&mut client, OpCode::CREATE, &request),
             ErrorCode::OK,
             "{path}"
         );
     }
-    let request = set_acl("/locked", nobody(), -1);
+    let request = set_acl("/locked", inaccessible(), -1);
     assert_eq!(
         harness.code(&mut client, OpCode::SET_ACL, &request),
         ErrorCode::OK
@@ -91,8 +91,8 @@ fn scene(config: EngineConfig) -> (Harness, Client) {
 }
 
 /// Each row must answer its code, take one zxid, and change nothing else.
-fn check(rows: &[(OpCode, Request<'_>, ErrorCode)], config: EngineConfig) {
-    let (mut harness, mut client) = scene(config);
+fn assert_rejected(rows: &[(OpCode, Request<'_>, ErrorCode)], config: EngineConfig) {
+    let (mut harness, mut client) = setup(config);
     for (op, request, code) in rows {
         let before = (
             harness.engine.tree().digest(),
@@ -115,28 +115,32 @@ fn check(rows: &[(OpCode, Request<'_>, ErrorCode)], config: EngineConfig) {
 use ErrorCode as E;
 
 #[test]
-fn create_checks_in_zookeepers_order() {
+fn create_validation_order_matches_apache() {
     let op = OpCode::CREATE;
-    check(
+    assert_rejected(
         &[
-            (op, create(None, open(), 0), E::MARSHALLING_ERROR),
-            (op, create(Some("no-slash"), open(), 9), E::BAD_ARGUMENTS),
-            (op, create(None, open(), 9), E::BAD_ARGUMENTS),
-            (op, create(Some("/x"), open(), -1), E::BAD_ARGUMENTS),
-            (op, create(Some("/x"), open(), 5), E::BAD_ARGUMENTS),
+            (op, create(None, open_acl(), 0), E::MARSHALLING_ERROR),
+            (
+                op,
+                create(Some("no-slash"), open_acl(), 9),
+                E::BAD_ARGUMENTS,
+            ),
+            (op, create(None, open_acl(), 9), E::BAD_ARGUMENTS),
+            (op, create(Some("/x"), open_acl(), -1), E::BAD_ARGUMENTS),
+            (op, create(Some("/x"), open_acl(), 5), E::BAD_ARGUMENTS),
             (
                 OpCode::CREATE2,
-                create(Some("/x"), open(), 6),
+                create(Some("/x"), open_acl(), 6),
                 E::BAD_ARGUMENTS,
             ),
             (
                 OpCode::CREATE_CONTAINER,
-                create(Some("/x"), open(), 5),
+                create(Some("/x"), open_acl(), 5),
                 E::BAD_ARGUMENTS,
             ),
             (op, create(Some("no-slash"), None, 0), E::BAD_ARGUMENTS),
             (op, create(Some("/n\0ul"), None, 0), E::BAD_ARGUMENTS),
-            (op, create(Some(""), open(), 0), E::BAD_ARGUMENTS),
+            (op, create(Some(""), open_acl(), 0), E::BAD_ARGUMENTS),
             (op, create(Some("/nope/x"), None, 0), E::INVALID_ACL),
             (op, create(Some("/x/"), Some(vec![]), 0), E::INVALID_ACL),
             (
@@ -149,32 +153,44 @@ fn create_checks_in_zookeepers_order() {
                 create(Some("/x"), Some(vec![acl(31, "no", "x")]), 0),
                 E::INVALID_ACL,
             ),
-            (op, create(Some("/nope/"), open(), 0), E::NO_NODE),
-            (op, create(Some("/./x"), open(), 0), E::NO_NODE),
-            (op, create(Some("//x"), open(), 0), E::BAD_ARGUMENTS),
-            (op, create(Some("/locked/c"), open(), 0), E::NO_AUTH),
-            (op, create(Some("/locked/.."), open(), 0), E::NO_AUTH),
-            (op, create(Some("/p/"), open(), 0), E::BAD_ARGUMENTS),
-            (op, create(Some("/p/.."), open(), 0), E::BAD_ARGUMENTS),
-            (op, create(Some("/p/\u{7f}"), open(), 0), E::BAD_ARGUMENTS),
-            (op, create(Some("/p/\u{e000}"), open(), 0), E::BAD_ARGUMENTS),
-            (op, create(Some("/p/\u{fffb}"), open(), 0), E::BAD_ARGUMENTS),
+            (op, create(Some("/nope/"), open_acl(), 0), E::NO_NODE),
+            (op, create(Some("/./x"), open_acl(), 0), E::NO_NODE),
+            (op, create(Some("//x"), open_acl(), 0), E::BAD_ARGUMENTS),
+            (op, create(Some("/locked/c"), open_acl(), 0), E::NO_AUTH),
+            (op, create(Some("/locked/.."), open_acl(), 0), E::NO_AUTH),
+            (op, create(Some("/p/"), open_acl(), 0), E::BAD_ARGUMENTS),
+            (op, create(Some("/p/.."), open_acl(), 0), E::BAD_ARGUMENTS),
             (
                 op,
-                create(Some("/p/\u{1f600}"), open(), 0),
+                create(Some("/p/\u{7f}"), open_acl(), 0),
                 E::BAD_ARGUMENTS,
             ),
-            (op, create(Some("/p/c"), open(), 0), E::NODE_EXISTS),
-            (op, create(Some("/"), open(), 0), E::NODE_EXISTS),
             (
                 op,
-                create(Some("/e/x"), open(), 0),
+                create(Some("/p/\u{e000}"), open_acl(), 0),
+                E::BAD_ARGUMENTS,
+            ),
+            (
+                op,
+                create(Some("/p/\u{fffb}"), open_acl(), 0),
+                E::BAD_ARGUMENTS,
+            ),
+            (
+                op,
+                create(Some("/p/\u{1f600}"), open_acl(), 0),
+                E::BAD_ARGUMENTS,
+            ),
+            (op, create(Some("/p/c"), open_acl(), 0), E::NODE_EXISTS),
+            (op, create(Some("/"), open_acl(), 0), E::NODE_EXISTS),
+            (
+                op,
+                create(Some("/e/x"), open_acl(), 0),
                 E::NO_CHILDREN_FOR_EPHEMERALS,
             ),
             // A container is one whatever the flags say, and 7 says nothing.
             (
                 OpCode::CREATE_CONTAINER,
-                create(Some("/x"), open(), 7),
+                create(Some("/x"), open_acl(), 7),
                 E::BAD_ARGUMENTS,
             ),
         ],
@@ -183,26 +199,26 @@ fn create_checks_in_zookeepers_order() {
 }
 
 #[test]
-fn ttl_is_checked_before_the_path() {
+fn ttl_is_validated_before_path() {
     let op = OpCode::CREATE_TTL;
-    let off = EngineConfig {
+    let ttl_disabled = EngineConfig {
         extended_types: false,
         ..config()
     };
-    check(
+    assert_rejected(
         &[
             (op, create_ttl("bad", 5, 0), E::UNIMPLEMENTED),
             (
                 OpCode::CREATE,
-                create(Some("bad"), open(), 6),
+                create(Some("bad"), open_acl(), 6),
                 E::UNIMPLEMENTED,
             ),
             // What kills a Java server: a time to live without a mode that has one.
             (op, create_ttl("/x", 0, -1), E::BAD_ARGUMENTS),
         ],
-        off,
+        ttl_disabled,
     );
-    check(
+    assert_rejected(
         &[
             (op, create_ttl("/x", 5, 0), E::BAD_ARGUMENTS),
             (op, create_ttl("/x", 5, -1), E::BAD_ARGUMENTS),
@@ -218,8 +234,8 @@ fn ttl_is_checked_before_the_path() {
 }
 
 #[test]
-fn delete_set_data_and_set_acl_check_in_zookeepers_order() {
-    check(
+fn delete_set_data_and_set_acl_validation_order_matches_apache() {
+    assert_rejected(
         &[
             (OpCode::DELETE, delete("x", 5), E::BAD_ARGUMENTS),
             (OpCode::DELETE, delete("/n\0", 5), E::BAD_ARGUMENTS),
@@ -255,9 +271,17 @@ fn delete_set_data_and_set_acl_check_in_zookeepers_order() {
             (OpCode::SET_ACL, set_acl("/p/", None, 5), E::BAD_ARGUMENTS),
             (OpCode::SET_ACL, set_acl("/nope", None, 5), E::INVALID_ACL),
             (OpCode::SET_ACL, set_acl("/locked", None, 5), E::INVALID_ACL),
-            (OpCode::SET_ACL, set_acl("/nope", open(), 5), E::NO_NODE),
-            (OpCode::SET_ACL, set_acl("/locked", open(), 5), E::NO_AUTH),
-            (OpCode::SET_ACL, set_acl("/p", open(), 5), E::BAD_VERSION),
+            (OpCode::SET_ACL, set_acl("/nope", open_acl(), 5), E::NO_NODE),
+            (
+                OpCode::SET_ACL,
+                set_acl("/locked", open_acl(), 5),
+                E::NO_AUTH,
+            ),
+            (
+                OpCode::SET_ACL,
+                set_acl("/p", open_acl(), 5),
+                E::BAD_VERSION,
+            ),
             (
                 OpCode::RECONFIG,
                 Request::Reconfig(ReconfigRequest::default()),
@@ -277,7 +301,7 @@ fn delete_set_data_and_set_acl_check_in_zookeepers_order() {
 }
 
 #[test]
-fn quota_comes_last_for_create_and_before_the_version_for_set_data() {
+fn quota_is_checked_last_for_create_and_before_version_for_set_data() {
     let mut harness = Harness::new(EngineConfig {
         enforce_quota: true,
         ..config()
@@ -287,7 +311,7 @@ fn quota_comes_last_for_create_and_before_the_version_for_set_data() {
         Request::Create(CreateRequest {
             path: zk_proto::jute::Ustring::from(path),
             data: Some(data.into()),
-            acl: open(),
+            acl: open_acl(),
             flags: 0,
         })
     };
@@ -327,8 +351,11 @@ fn quota_comes_last_for_create_and_before_the_version_for_set_data() {
     assert_eq!(code(OpCode::DELETE, delete("/q/b", -1)), E::OK);
     assert_eq!(usage(&harness), "count=2,bytes=5");
     // Without its limits a path has no quota.
-    let disarm = delete("/zookeeper/quota/q/zookeeper_limits", -1);
-    assert_eq!(harness.code(&mut client, OpCode::DELETE, &disarm), E::OK);
+    let delete_limits = delete("/zookeeper/quota/q/zookeeper_limits", -1);
+    assert_eq!(
+        harness.code(&mut client, OpCode::DELETE, &delete_limits),
+        E::OK
+    );
     assert_eq!(
         harness.code(&mut client, OpCode::CREATE, &node("/q/d", "1234567890")),
         E::OK
@@ -337,8 +364,8 @@ fn quota_comes_last_for_create_and_before_the_version_for_set_data() {
 }
 
 #[test]
-fn reads_check_in_zookeepers_order() {
-    let (mut harness, mut client) = scene(config());
+fn read_validation_order_matches_apache() {
+    let (mut harness, mut client) = setup(config());
     let watch = |path: Option<&'static str>| {
         Request::PathWatch(PathWatchRequest {
             path: path.map_or_else(zk_proto::jute::Ustring::null, Into::into),
@@ -401,8 +428,8 @@ fn reads_check_in_zookeepers_order() {
 }
 
 #[test]
-fn what_cannot_be_read_is_answered_and_the_connection_goes_on() {
-    let (mut harness, mut client) = scene(config());
+fn malformed_body_returns_marshalling_error_and_keeps_connection() {
+    let (mut harness, mut client) = setup(config());
     let zxid = harness.engine.tree().last_zxid();
     for op in [
         OpCode::CREATE,
@@ -429,11 +456,11 @@ fn what_cannot_be_read_is_answered_and_the_connection_goes_on() {
         (header.err, header.zxid),
         (E::MARSHALLING_ERROR, Zxid(zxid.0 + 1))
     );
-    assert_eq!(harness.closed(&client), None);
+    assert_eq!(harness.close_reason(&client), None);
 }
 
 #[test]
-fn operations_that_no_client_may_ask_for_end_the_connection() {
+fn internal_and_unknown_opcodes_close_connection() {
     for op in [
         OpCode::CREATE_SESSION,
         OpCode::CHECK,
@@ -451,15 +478,19 @@ fn operations_that_no_client_may_ask_for_end_the_connection() {
             "{op:?}"
         );
         assert!(body.is_empty());
-        assert_eq!(harness.closed(&client), Some(CloseReason::UnknownOperation));
+        assert_eq!(
+            harness.close_reason(&client),
+            Some(CloseReason::UnknownOperation)
+        );
     }
 }
 
 #[test]
-fn sequence_numbers_follow_the_parents_counter() {
-    let (mut harness, mut client) = scene(config());
-    let mut name = |path: &'static str, op, flags| {
-        let (_, header, body) = harness.call(&mut client, op, &create(Some(path), open(), flags));
+fn sequence_numbers_follow_parent_create_counter() {
+    let (mut harness, mut client) = setup(config());
+    let mut created_path = |path: &'static str, op, flags| {
+        let (_, header, body) =
+            harness.call(&mut client, op, &create(Some(path), open_acl(), flags));
         assert_eq!(header.err, E::OK, "{path}");
         crate::support::response(op, &body, |reply| match reply {
             Response::Path(reply) => reply.path.or_empty().to_owned(),
@@ -468,12 +499,15 @@ fn sequence_numbers_follow_the_parents_counter() {
         })
     };
     // One child was created below /p before.
-    assert_eq!(name("/p/a", OpCode::CREATE, 2), "/p/a0000000001");
-    assert_eq!(name("/p/", OpCode::CREATE2, 2), "/p/0000000002");
-    assert_eq!(name("/p/.", OpCode::CREATE, 3), "/p/.0000000003");
-    assert_eq!(name("/p/k", OpCode::CREATE_CONTAINER, 2), "/p/k0000000004");
-    assert_eq!(name("/p/plain", OpCode::CREATE, 4), "/p/plain");
-    assert_eq!(name("/p/b-", OpCode::CREATE, 2), "/p/b-0000000006");
+    assert_eq!(created_path("/p/a", OpCode::CREATE, 2), "/p/a0000000001");
+    assert_eq!(created_path("/p/", OpCode::CREATE2, 2), "/p/0000000002");
+    assert_eq!(created_path("/p/.", OpCode::CREATE, 3), "/p/.0000000003");
+    assert_eq!(
+        created_path("/p/k", OpCode::CREATE_CONTAINER, 2),
+        "/p/k0000000004"
+    );
+    assert_eq!(created_path("/p/plain", OpCode::CREATE, 4), "/p/plain");
+    assert_eq!(created_path("/p/b-", OpCode::CREATE, 2), "/p/b-0000000006");
     let stat = {
         let tree = harness.engine.tree();
         tree.stat(tree.find("/p").unwrap())
@@ -484,7 +518,7 @@ fn sequence_numbers_follow_the_parents_counter() {
         harness.code(
             &mut client,
             OpCode::CREATE,
-            &create(Some("/p/c"), open(), 0)
+            &create(Some("/p/c"), open_acl(), 0)
         ),
         E::NODE_EXISTS
     );
@@ -495,7 +529,7 @@ fn sequence_numbers_follow_the_parents_counter() {
     let (_, _, body) = harness.call(
         &mut client,
         OpCode::CREATE,
-        &create(Some("/p/z"), open(), 2),
+        &create(Some("/p/z"), open_acl(), 2),
     );
     crate::support::response(OpCode::CREATE, &body, |reply| {
         assert_eq!(
@@ -508,21 +542,27 @@ fn sequence_numbers_follow_the_parents_counter() {
 }
 
 #[test]
-fn containers_and_ttl_nodes_go_when_nothing_keeps_them() {
+fn sweep_deletes_emptied_containers_and_expired_ttl_nodes() {
     let mut harness = Harness::new(EngineConfig {
         container_check_interval: Duration::from_secs(3),
         ..config()
     });
-    let mut client = harness.connect_for(10_000);
+    let mut client = harness.connect_with_timeout(10_000);
     for (op, request) in [
-        (OpCode::CREATE_CONTAINER, create(Some("/used"), open(), 4)),
-        (OpCode::CREATE_CONTAINER, create(Some("/new"), open(), 0)),
-        (OpCode::CREATE, create(Some("/plain"), open(), 4)),
+        (
+            OpCode::CREATE_CONTAINER,
+            create(Some("/used"), open_acl(), 4),
+        ),
+        (
+            OpCode::CREATE_CONTAINER,
+            create(Some("/new"), open_acl(), 0),
+        ),
+        (OpCode::CREATE, create(Some("/plain"), open_acl(), 4)),
         (OpCode::CREATE_TTL, create_ttl("/ttl", 5, 4000)),
         (OpCode::CREATE_TTL, create_ttl("/kept", 5, 4000)),
-        (OpCode::CREATE, create(Some("/kept/child"), open(), 0)),
-        (OpCode::CREATE, create(Some("/used/child"), open(), 0)),
-        (OpCode::CREATE, create(Some("/plain/child"), open(), 0)),
+        (OpCode::CREATE, create(Some("/kept/child"), open_acl(), 0)),
+        (OpCode::CREATE, create(Some("/used/child"), open_acl(), 0)),
+        (OpCode::CREATE, create(Some("/plain/child"), open_acl(), 0)),
         (OpCode::DELETE, delete("/plain/child", -1)),
     ] {
         assert_eq!(
@@ -560,41 +600,41 @@ fn containers_and_ttl_nodes_go_when_nothing_keeps_them() {
 
 /// Two a minute are half a minute apart, also if the second was not there yet when the server looked for the first.
 #[test]
-fn the_pause_after_a_swept_container_outlasts_the_next_look() {
+fn container_deletion_rate_limit_applies_across_sweeps() {
     let mut harness = Harness::new(EngineConfig {
         container_check_interval: Duration::from_secs(1),
         container_max_per_minute: 2,
         ..config()
     });
-    let mut client = harness.connect_for(60_000);
-    let mut use_up = |harness: &mut Harness, path: &str| {
+    let mut client = harness.connect_with_timeout(60_000);
+    let mut create_emptied_container = |harness: &mut Harness, path: &str| {
         let child = format!("{path}/child");
         for (op, request) in [
-            (OpCode::CREATE_CONTAINER, create(Some(path), open(), 4)),
-            (OpCode::CREATE, create(Some(&child), open(), 0)),
+            (OpCode::CREATE_CONTAINER, create(Some(path), open_acl(), 4)),
+            (OpCode::CREATE, create(Some(&child), open_acl(), 0)),
             (OpCode::DELETE, delete(&child, -1)),
         ] {
             assert_eq!(harness.code(&mut client, op, &request), E::OK);
         }
     };
-    let is_there = |harness: &Harness, path| harness.engine.tree().find(path).is_some();
-    use_up(&mut harness, "/one");
+    let exists = |harness: &Harness, path| harness.engine.tree().find(path).is_some();
+    create_emptied_container(&mut harness, "/one");
     harness.advance(1_100);
-    assert!(!is_there(&harness, "/one"));
-    use_up(&mut harness, "/two");
+    assert!(!exists(&harness, "/one"));
+    create_emptied_container(&mut harness, "/two");
     for _ in 0..28 {
         harness.advance(1_000);
-        assert!(is_there(&harness, "/two"));
+        assert!(exists(&harness, "/two"));
     }
     harness.advance(3_000);
-    assert!(!is_there(&harness, "/two"));
+    assert!(!exists(&harness, "/two"));
 }
 
 /// Section 7.2: the stored count only grows, so it stays at the end of its range, and the last number is given again.
 /// Creates that are still on their way see a count beyond it.
 #[test]
-fn sequence_numbers_end_where_javas_do() {
-    let parent = |cversion| {
+fn sequence_number_overflow_matches_apache() {
+    let harness_with_cversion = |cversion| {
         let mut database = Database::for_restore(true);
         for (path, cversion) in [("", 0), ("/p", cversion)] {
             let stat = StatPersisted {
@@ -610,10 +650,10 @@ fn sequence_numbers_end_where_javas_do() {
             database.restore_node(&entry).unwrap();
         }
         database.on_snapshot_loaded(Zxid(1), None);
-        Harness::with(config(), database)
+        Harness::with_database(config(), database)
     };
-    let sequential = create(Some("/p/a-"), open(), 2);
-    let mut harness = parent(i32::MAX - 1);
+    let sequential = create(Some("/p/a-"), open_acl(), 2);
+    let mut harness = harness_with_cversion(i32::MAX - 1);
     let mut client = harness.connect();
     for expected in ["/p/a-2147483646", "/p/a-2147483647"] {
         let (_, header, body) = harness.call(&mut client, OpCode::CREATE, &sequential);
@@ -630,7 +670,7 @@ fn sequence_numbers_end_where_javas_do() {
     let code = harness.code(&mut client, OpCode::CREATE, &sequential);
     assert_eq!(code, ErrorCode::NODE_EXISTS);
 
-    let mut harness = parent(i32::MAX);
+    let mut harness = harness_with_cversion(i32::MAX);
     let mut client = harness.connect();
     harness.send(&mut client, OpCode::CREATE, &sequential);
     harness.send(&mut client, OpCode::CREATE, &sequential);

@@ -22,7 +22,7 @@ fn connect_as_bob(harness: &mut Harness) -> Client {
         scheme: "digest".into(),
         auth: Bytes::from_static(b"bob:pw").into(),
     };
-    ok(harness, &mut client, OpCode::AUTH, &Request::Auth(auth));
+    assert_ok(harness, &mut client, OpCode::AUTH, &Request::Auth(auth));
     client
 }
 
@@ -75,12 +75,17 @@ fn lock_down(path: &str) -> SetAclRequest<'_> {
 }
 
 #[track_caller]
-fn ok(harness: &mut Harness, client: &mut Client, op: OpCode, body: &impl zk_proto::jute::Encode) {
+fn assert_ok(
+    harness: &mut Harness,
+    client: &mut Client,
+    op: OpCode,
+    body: &impl zk_proto::jute::Encode,
+) {
     assert_eq!(harness.code(client, op, body), ErrorCode::OK, "{op:?}");
 }
 
 #[test]
-fn cve_2019_0201_get_acl_needs_read_or_admin_and_masks_hashes_without_admin() {
+fn cve_2019_0201_get_acl_checks_permissions_and_masks_hashes() {
     for mut harness in servers() {
         let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
         let neither = Perms::WRITE | Perms::CREATE | Perms::DELETE;
@@ -90,31 +95,31 @@ fn cve_2019_0201_get_acl_needs_read_or_admin_and_masks_hashes_without_admin() {
             ("/admin", Perms::ADMIN, Ok(BOB.to_owned())),
         ] {
             let request = create_owned(path, others, 0);
-            ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+            assert_ok(&mut harness, &mut bob, OpCode::CREATE, &request);
             let request = PathRequest { path: path.into() };
             let (_, header, body) = harness.call(&mut anonymous, OpCode::GET_ACL, &request);
-            let shown = match header.err {
+            let visible_id = match header.err {
                 ErrorCode::OK => response(OpCode::GET_ACL, &body, |response| match response {
                     Response::Acl(reply) => Ok(reply.acl.unwrap()[0].id.id.to_string()),
                     other => panic!("{other:?}"),
                 }),
                 code => Err(code),
             };
-            assert_eq!(shown, expected, "{path}");
+            assert_eq!(visible_id, expected, "{path}");
         }
     }
 }
 
 #[test]
-fn cve_2024_23944_watch_events_need_read_on_their_node() {
+fn cve_2024_23944_watch_events_require_read_permission() {
     // Events for more than eight connections are queued instead of sent at once.
     for (mut harness, count) in [1, 20].into_iter().flat_map(|n| servers().map(|s| (s, n))) {
         let mut bob = connect_as_bob(&mut harness);
-        ok(&mut harness, &mut bob, OpCode::CREATE, &create("/p", "", 0));
+        assert_ok(&mut harness, &mut bob, OpCode::CREATE, &create("/p", "", 0));
         let mut watchers: Vec<_> = (0..count).map(|_| harness.connect()).collect();
         for watcher in &mut watchers {
             for op in [OpCode::GET_DATA, OpCode::GET_CHILDREN] {
-                ok(&mut harness, watcher, op, &read("/p", true));
+                assert_ok(&mut harness, watcher, op, &read("/p", true));
             }
             harness.code(watcher, OpCode::EXISTS, &read("/p/a", true));
             for (path, mode) in [
@@ -123,19 +128,19 @@ fn cve_2024_23944_watch_events_need_read_on_their_node() {
             ] {
                 let path = path.into();
                 let request = AddWatchRequest { path, mode };
-                ok(&mut harness, watcher, OpCode::ADD_WATCH, &request);
+                assert_ok(&mut harness, watcher, OpCode::ADD_WATCH, &request);
             }
         }
-        ok(&mut harness, &mut bob, OpCode::SET_ACL, &lock_down("/p"));
-        ok(&mut harness, &mut bob, OpCode::SET_DATA, &set_data("/p"));
+        assert_ok(&mut harness, &mut bob, OpCode::SET_ACL, &lock_down("/p"));
+        assert_ok(&mut harness, &mut bob, OpCode::SET_DATA, &set_data("/p"));
         for (path, flags) in [("/p/a", 0), ("/p/e", 1)] {
             let request = create_owned(path, Perms::WRITE, flags);
-            ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+            assert_ok(&mut harness, &mut bob, OpCode::CREATE, &request);
         }
-        ok(&mut harness, &mut bob, OpCode::DELETE, &delete("/p/a"));
+        assert_ok(&mut harness, &mut bob, OpCode::DELETE, &delete("/p/a"));
         let readable = create("/p/open", "", 0);
-        ok(&mut harness, &mut bob, OpCode::CREATE, &readable);
-        ok(&mut harness, &mut bob, OpCode::CLOSE_SESSION, &Raw(vec![]));
+        assert_ok(&mut harness, &mut bob, OpCode::CREATE, &readable);
+        assert_ok(&mut harness, &mut bob, OpCode::CLOSE_SESSION, &Raw(vec![]));
         for watcher in &mut watchers {
             let received = harness.received(watcher);
             assert!(
@@ -147,7 +152,7 @@ fn cve_2024_23944_watch_events_need_read_on_their_node() {
 }
 
 /// Watches `path` in all three one-shot lists as of zxid 0, and returns the types of the events.
-fn replayed(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) -> Vec<i32> {
+fn replay_watches(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) -> Vec<i32> {
     let list = || Some(vec![Ustring::from(path)]);
     let request = match op {
         OpCode::SET_WATCHES => Request::SetWatches(SetWatches {
@@ -171,30 +176,34 @@ fn replayed(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) 
 }
 
 #[test]
-fn cve_2026_59739_events_replayed_by_set_watches_need_read() {
-    let skipping = Harness::new(EngineConfig {
+fn cve_2026_59739_set_watches_events_require_read_permission() {
+    let skip_acl_server = Harness::new(EngineConfig {
         skip_acl: true,
         ..config()
     });
     let [standalone, leader] = servers();
     let all = vec![3, 1, 4];
-    for (mut harness, expected) in [(standalone, vec![]), (leader, vec![]), (skipping, all)] {
+    for (mut harness, expected) in [
+        (standalone, vec![]),
+        (leader, vec![]),
+        (skip_acl_server, all),
+    ] {
         let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
         let request = create_owned("/secret", Perms::WRITE | Perms::ADMIN, 0);
-        ok(&mut harness, &mut bob, OpCode::CREATE, &request);
+        assert_ok(&mut harness, &mut bob, OpCode::CREATE, &request);
         for op in [OpCode::SET_WATCHES, OpCode::SET_WATCHES2] {
-            let mut replay = |client, path| replayed(&mut harness, client, op, path);
+            let mut replay = |client, path| replay_watches(&mut harness, client, op, path);
             assert_eq!(replay(&mut bob, "/secret"), [3, 1, 4]);
             assert_eq!(replay(&mut anonymous, "/secret"), expected);
         }
         // A missing node has no ACL, and `exists` reveals its absence to everyone.
-        let events = replayed(&mut harness, &mut anonymous, OpCode::SET_WATCHES, "/gone");
+        let events = replay_watches(&mut harness, &mut anonymous, OpCode::SET_WATCHES, "/gone");
         assert_eq!(events, [2, 2]);
     }
 }
 
 #[test]
-fn set_watches_yields_between_checks_of_a_long_acl() {
+fn set_watches_yields_between_checks_of_long_acl() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let entry = |number| Acl {
@@ -205,7 +214,7 @@ fn set_watches_yields_between_checks_of_a_long_acl() {
         acl: Some((0..20_000).map(entry).collect()),
         ..create_owned("/a", Perms(0), 0)
     };
-    ok(&mut harness, &mut client, OpCode::CREATE, &request);
+    assert_ok(&mut harness, &mut client, OpCode::CREATE, &request);
     let request = SetWatches {
         relative_zxid: Zxid(0),
         data_watches: Some(vec!["/a".into(); 20]),
@@ -225,10 +234,10 @@ fn set_watches_yields_between_checks_of_a_long_acl() {
 }
 
 #[test]
-fn cve_2026_79993_internal_opcodes_are_refused() {
+fn cve_2026_79993_internal_opcodes_are_rejected() {
     for mut harness in servers() {
         let mut client = harness.connect();
-        ok(
+        assert_ok(
             &mut harness,
             &mut client,
             OpCode::CREATE,
@@ -243,7 +252,10 @@ fn cve_2026_79993_internal_opcodes_are_refused() {
             let logged = harness.log.len();
             let code = harness.code(&mut client, op, &Raw(vec![0, 0, 16, 0]));
             assert_eq!(code, ErrorCode::UNIMPLEMENTED, "{op:?}");
-            assert_eq!(harness.closed(&client), Some(CloseReason::UnknownOperation));
+            assert_eq!(
+                harness.close_reason(&client),
+                Some(CloseReason::UnknownOperation)
+            );
             assert_eq!(harness.log.len(), logged);
         }
     }
@@ -263,11 +275,11 @@ fn cve_2026_79993_members_do_not_forward_delete_container() {
 }
 
 #[test]
-fn cve_2026_100235_requests_are_authorised_against_pending_acl_changes() {
+fn cve_2026_100235_requests_are_authorized_against_pending_acl_changes() {
     for mut harness in servers() {
         let (mut bob, mut anonymous) = (connect_as_bob(&mut harness), harness.connect());
         for path in ["/p", "/p/child"] {
-            ok(&mut harness, &mut bob, OpCode::CREATE, &create(path, "", 0));
+            assert_ok(&mut harness, &mut bob, OpCode::CREATE, &create(path, "", 0));
         }
         // Nothing commits until all of these have been prepared.
         harness.send(&mut bob, OpCode::SET_ACL, &lock_down("/p"));
@@ -293,13 +305,13 @@ fn cve_2026_100235_requests_are_authorised_against_pending_acl_changes() {
         let Received::Reply(_, multi) = &replies[0] else {
             panic!("{replies:?}");
         };
-        let results = response(OpCode::MULTI, multi, |response| match response {
+        let is_no_auth = response(OpCode::MULTI, multi, |response| match response {
             Response::Multi(multi) => {
                 matches!(multi.results[..], [MultiResult::Error(ErrorCode::NO_AUTH)])
             }
             _ => false,
         });
-        assert!(results, "{multi:?}");
+        assert!(is_no_auth, "{multi:?}");
         for reply in &replies[1..] {
             assert!(
                 matches!(reply, Received::Reply(header, _) if header.err == ErrorCode::NO_AUTH),
@@ -314,7 +326,7 @@ fn cve_2026_100302_multi_read_reply_is_bounded_while_it_is_built() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let large = create("/a", &"x".repeat(1_000_000), 0);
-    ok(&mut harness, &mut client, OpCode::CREATE, &large);
+    assert_ok(&mut harness, &mut client, OpCode::CREATE, &large);
     let ops = vec![MultiOp::GetData(read("/a", false)); 200];
     harness.send(&mut client, OpCode::MULTI_READ, &MultiRequest { ops });
     // The buffer keeps the capacity that it reached before the reply was discarded.

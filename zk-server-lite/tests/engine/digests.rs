@@ -5,38 +5,42 @@ use zk_proto::OpCode;
 use zk_proto::txn::{Txn, decode_txn};
 use zk_server_lite::pipeline::{Database, PeerEvent};
 
-use crate::replay::{Pace, Step, pace, request, step};
+use crate::replay::{FsyncProgress, Step, fsync_progress, request, step};
 use crate::support::{Client, Harness, Raw, config};
 
-fn run(steps: &[(Step, Pace)]) -> Result<(), TestCaseError> {
+fn run(steps: &[(Step, FsyncProgress)]) -> Result<(), TestCaseError> {
     let mut harness = Harness::leader(config());
     let mut clients: Vec<Client> = (0..2).map(|_| harness.connect()).collect();
-    let mut written = None;
+    let mut unreported = None;
     for (step, pace) in steps {
         match (request(step), step) {
-            (Some((who, op, request)), _) => {
-                harness.send(&mut clients[who], op, &request);
+            (Some((client_index, op, request)), _) => {
+                harness.send(&mut clients[client_index], op, &request);
             }
-            (None, Step::Close(who)) => {
-                harness.send(&mut clients[*who], OpCode::CLOSE_SESSION, &Raw(vec![]));
-                written = None;
+            (None, Step::Close(client_index)) => {
+                harness.send(
+                    &mut clients[*client_index],
+                    OpCode::CLOSE_SESSION,
+                    &Raw(vec![]),
+                );
+                unreported = None;
                 harness.commit();
-                clients[*who] = harness.connect();
+                clients[*client_index] = harness.connect();
             }
             (None, _) => {}
         }
         // What was written first is known to be there later than what was written next, or with it.
-        let last = harness.write();
-        let told = match pace {
-            Pace::Waits => None,
-            Pace::ForcesHalf => std::mem::replace(&mut written, last),
-            Pace::ForcesAll => last,
+        let last = harness.take_writes();
+        let persisted = match pace {
+            FsyncProgress::Stalled => None,
+            FsyncProgress::Half => std::mem::replace(&mut unreported, last),
+            FsyncProgress::All => last,
         };
-        if let Some(told) = told {
+        if let Some(persisted) = persisted {
             let (now, wall) = (harness.now(), harness.wall());
             harness
                 .engine
-                .on_peer_event(PeerEvent::Persisted(told), now, wall);
+                .on_peer_event(PeerEvent::Persisted(persisted), now, wall);
         }
     }
     // The last write speaks for all before it.
@@ -50,16 +54,16 @@ fn run(steps: &[(Step, Pace)]) -> Result<(), TestCaseError> {
     let mut replayed = Database::empty(true);
     for append in &harness.log {
         let (header, txn, digest) = decode_txn(&append.payload).unwrap();
-        let has_one = !matches!(txn, Txn::Error(_));
-        prop_assert_eq!(digest.is_some(), has_one, "{:?}", txn);
+        let expects_digest = !matches!(txn, Txn::Error(_));
+        prop_assert_eq!(digest.is_some(), expects_digest, "{:?}", txn);
         replayed.replay(&header, &txn, digest);
         if let Some(digest) = digest {
             let after = replayed.tree.digest().cast_signed();
             prop_assert_eq!(digest.tree_digest, after, "{:?}", txn);
         }
     }
-    let served = harness.engine.tree();
-    prop_assert_eq!(replayed.tree.digest(), served.digest());
+    let live_tree = harness.engine.tree();
+    prop_assert_eq!(replayed.tree.digest(), live_tree.digest());
     Ok(())
 }
 
@@ -67,7 +71,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: testkit::scaled(60, 300), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_transaction_says_what_the_tree_is_after_it(steps in prop::collection::vec((step(), pace()), 1..80)) {
+    fn txn_digest_matches_tree_after_apply(steps in prop::collection::vec((step(), fsync_progress()), 1..80)) {
         run(&steps)?;
     }
 }

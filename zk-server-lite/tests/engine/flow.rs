@@ -12,12 +12,12 @@ use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::pipeline::{CloseReason, EngineConfig};
 
 /// Room for three of the replies below, and a bit.
-const WINDOW: usize = 100_000;
-const DATA: usize = 30_000;
+const WINDOW_BYTES: usize = 100_000;
+const DATA_BYTES: usize = 30_000;
 
 fn harness() -> Harness {
     Harness::new(EngineConfig {
-        max_unsent_bytes: WINDOW,
+        max_unsent_bytes: WINDOW_BYTES,
         global_outstanding_limit: 10,
         ..config()
     })
@@ -72,41 +72,43 @@ fn replies(harness: &mut Harness, client: &mut Client) -> Vec<(i32, usize)> {
 }
 
 #[test]
-fn a_burst_that_asks_for_more_than_fits_is_answered_in_full_and_in_order() {
+fn burst_exceeding_output_window_gets_all_replies_in_order() {
     let mut harness = harness();
     let mut client = harness.connect();
-    let made = create("/a", &"x".repeat(DATA), 0);
+    let create_request = create("/a", &"x".repeat(DATA_BYTES), 0);
     assert_eq!(
-        harness.code(&mut client, OpCode::CREATE, &made),
+        harness.code(&mut client, OpCode::CREATE, &create_request),
         ErrorCode::OK
     );
     // Reads, a write that makes the node small, reads of that.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
     frames.push_back(set(50, "/a", 1));
     frames.extend((51..100).map(|xid| get(xid, "/a")));
-    let mut answered = Vec::new();
-    while answered.len() < 100 {
+    let mut all_replies = Vec::new();
+    while all_replies.len() < 100 {
         offer(&mut harness, &client, &mut frames);
-        assert!(harness.engine.output(client.conn).unwrap().len() < WINDOW + DATA + 200);
+        assert!(
+            harness.engine.output(client.conn).unwrap().len() < WINDOW_BYTES + DATA_BYTES + 200
+        );
         harness.commit();
         let arrived = replies(&mut harness, &mut client);
         assert!(!arrived.is_empty(), "it goes on once there is room");
         assert!(frames.is_empty() || arrived.len() <= 50);
-        answered.extend(arrived);
+        all_replies.extend(arrived);
     }
-    for (xid, (answered, length)) in (0..).zip(answered) {
-        assert_eq!(answered, xid);
+    for (xid, (reply_xid, length)) in (0..).zip(all_replies) {
+        assert_eq!(reply_xid, xid);
         assert_eq!(
-            length > DATA,
+            length > DATA_BYTES,
             xid < 50,
             "{xid}: each read sees the writes before it"
         );
     }
-    assert_eq!(harness.closed(&client), None);
+    assert_eq!(harness.close_reason(&client), None);
 }
 
 #[test]
-fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
+fn reads_after_pending_write_are_accepted_only_while_replies_fit() {
     // The node is small, but will not be when the reads are served, whatever it becomes after that.
     let mut harness = harness();
     let (mut client, mut other) = (harness.connect(), harness.connect());
@@ -114,7 +116,7 @@ fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
         harness.code(&mut client, OpCode::CREATE, &create("/a", "", 0)),
         ErrorCode::OK
     );
-    let mut frames = VecDeque::from([set(0, "/a", DATA)]);
+    let mut frames = VecDeque::from([set(0, "/a", DATA_BYTES)]);
     offer(&mut harness, &client, &mut frames);
     harness.send(
         &mut other,
@@ -133,7 +135,7 @@ fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
     harness.commit();
     let arrived = replies(&mut harness, &mut client);
     assert_eq!(arrived.len(), 5);
-    assert!(arrived[1..].iter().all(|(_, length)| *length > DATA));
+    assert!(arrived[1..].iter().all(|(_, length)| *length > DATA_BYTES));
     // Nothing is in process any more: the rest comes.
     assert!(harness.engine.can_read(client.conn));
     offer(&mut harness, &client, &mut frames);
@@ -162,34 +164,34 @@ fn reads_behind_a_write_are_taken_as_far_as_their_replies_will_fit() {
 }
 
 #[test]
-fn a_reply_that_would_be_too_long_is_refused_before_it_is_there() {
+fn oversized_reply_is_rejected_before_it_is_fully_built() {
     let mut harness = Harness::new(EngineConfig {
         max_unsent_bytes: 200_000,
         max_txn_bytes: 150_000,
         ..config()
     });
     let mut client = harness.connect();
-    let made = create("/a", &"x".repeat(60_000), 0);
+    let create_request = create("/a", &"x".repeat(60_000), 0);
     assert_eq!(
-        harness.code(&mut client, OpCode::CREATE, &made),
+        harness.code(&mut client, OpCode::CREATE, &create_request),
         ErrorCode::OK
     );
     let read = |path: &'static str, watch| PathWatchRequest {
         path: path.into(),
         watch,
     };
-    let mut ask = |harness: &mut Harness, op, body: &dyn Fn() -> Request<'static>| {
+    let mut call = |harness: &mut Harness, op, body: &dyn Fn() -> Request<'static>| {
         let before = harness.engine.work();
         let (_, header, body) = harness.call(&mut client, op, &body());
         let written = harness.engine.work().since(before).bytes;
         (header.err, body.len(), written)
     };
     // A few kilobytes that ask for a hundred megabytes.
-    for (count, answer) in [(3, ErrorCode::OK), (2200, ErrorCode::MARSHALLING_ERROR)] {
+    for (count, expected) in [(3, ErrorCode::OK), (2200, ErrorCode::MARSHALLING_ERROR)] {
         let ops = vec![MultiOp::GetData(read("/a", false)); count];
         let request = Request::Multi(MultiRequest { ops });
-        let (err, _, written) = ask(&mut harness, OpCode::MULTI_READ, &|| request.clone());
-        assert_eq!(err, answer, "{count}");
+        let (err, _, written) = call(&mut harness, OpCode::MULTI_READ, &|| request.clone());
+        assert_eq!(err, expected, "{count}");
         assert!(written < 300_000, "{written}");
     }
     // A listing is whole or refused, and leaves no watch then. The session's own ephemeral nodes are listed as well.
@@ -210,32 +212,32 @@ fn a_reply_that_would_be_too_long_is_refused_before_it_is_there() {
                 Request::Path(PathRequest { path: "/".into() }),
             ),
         ] {
-            let (err, length, _) = ask(&mut harness, op, &|| body.clone());
-            let refused = (ErrorCode::MARSHALLING_ERROR, 0);
+            let (err, length, _) = call(&mut harness, op, &|| body.clone());
+            let rejected = (ErrorCode::MARSHALLING_ERROR, 0);
             match fits {
                 true => assert_eq!(err, ErrorCode::OK, "{op:?} of {number}"),
-                false => assert_eq!((err, length), refused, "{op:?} of {number}"),
+                false => assert_eq!((err, length), rejected, "{op:?} of {number}"),
             }
         }
         let path = format!("/{number}{name}");
-        let made = ask(&mut harness, OpCode::CREATE, &|| create(&path, "", 1));
-        assert_eq!(made.0, ErrorCode::OK);
+        let result = call(&mut harness, OpCode::CREATE, &|| create(&path, "", 1));
+        assert_eq!(result.0, ErrorCode::OK);
     }
     assert_eq!(harness.engine.watch_count(), 0);
 }
 
 #[test]
-fn only_events_that_nobody_takes_cut_a_client_off() {
+fn slow_client_is_disconnected_by_unread_events_but_not_replies() {
     let mut harness = harness();
-    let (mut deaf, mut writer) = (harness.connect(), harness.connect());
-    let path: &'static str = format!("/{}", "x".repeat(DATA)).leak();
+    let (mut slow, mut writer) = (harness.connect(), harness.connect());
+    let path: &'static str = format!("/{}", "x".repeat(DATA_BYTES)).leak();
     assert_eq!(
         harness.code(&mut writer, OpCode::CREATE, &create(path, "", 0)),
         ErrorCode::OK
     );
-    let made = create("/a", &"x".repeat(DATA), 0);
+    let create_request = create("/a", &"x".repeat(DATA_BYTES), 0);
     assert_eq!(
-        harness.code(&mut writer, OpCode::CREATE, &made),
+        harness.code(&mut writer, OpCode::CREATE, &create_request),
         ErrorCode::OK
     );
     let watch = AddWatchRequest {
@@ -243,15 +245,15 @@ fn only_events_that_nobody_takes_cut_a_client_off() {
         mode: AddWatchMode::PERSISTENT,
     };
     assert_eq!(
-        harness.code(&mut deaf, OpCode::ADD_WATCH, &watch),
+        harness.code(&mut slow, OpCode::ADD_WATCH, &watch),
         ErrorCode::OK
     );
     // Its window is full of replies; that leaves the events theirs.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
-    offer(&mut harness, &deaf, &mut frames);
+    offer(&mut harness, &slow, &mut frames);
     assert!(!frames.is_empty());
     for event in 1..=4 {
-        assert_eq!(harness.closed(&deaf), None, "{event}");
+        assert_eq!(harness.close_reason(&slow), None, "{event}");
         let set = SetDataRequest {
             path: path.into(),
             data: None,
@@ -262,17 +264,21 @@ fn only_events_that_nobody_takes_cut_a_client_off() {
             ErrorCode::OK
         );
     }
-    assert_eq!(harness.closed(&deaf), Some(CloseReason::SlowClient));
-    assert!(harness.engine.output(deaf.conn).unwrap().is_empty());
+    assert_eq!(harness.close_reason(&slow), Some(CloseReason::SlowClient));
+    assert!(harness.engine.output(slow.conn).unwrap().is_empty());
 }
 
 #[test]
-fn a_client_with_too_much_in_process_is_not_read() {
+fn outstanding_limit_pauses_only_clients_with_requests_in_flight() {
     let mut harness = harness();
     let (mut busy, mut other) = (harness.connect(), harness.connect());
-    for at in 0..11 {
-        assert!(harness.engine.can_read(busy.conn), "{at}");
-        harness.send(&mut busy, OpCode::CREATE, &create(&format!("/{at}"), "", 0));
+    for index in 0..11 {
+        assert!(harness.engine.can_read(busy.conn), "{index}");
+        harness.send(
+            &mut busy,
+            OpCode::CREATE,
+            &create(&format!("/{index}"), "", 0),
+        );
     }
     assert!(!harness.engine.can_read(busy.conn));
     // Who has nothing in process is read and served.
@@ -294,7 +300,7 @@ fn a_client_with_too_much_in_process_is_not_read() {
 }
 
 /// Whether a session of 1000 ms is there after so many steps of 300 ms, in each of which something happens.
-fn outlives(
+fn survives(
     harness: &mut Harness,
     client: &Client,
     mut step: impl FnMut(&mut Harness, usize),
@@ -304,52 +310,59 @@ fn outlives(
         step(harness, number);
         harness.engine.tick(harness.now(), harness.wall());
     }
-    harness.closed(client).is_none()
+    harness.close_reason(client).is_none()
 }
 
 #[test]
-fn a_client_whose_output_waits_lives_as_long_as_it_takes_some() {
+fn paused_client_keeps_session_while_it_drains_output() {
     // What its peer left in the driver's hands at each step, and whether it lives.
-    let steady = |_| 2 * WINDOW;
-    let slower = |step: usize| 20 * WINDOW - step;
+    let never_reads = |_| 2 * WINDOW_BYTES;
+    let reads_slowly = |step: usize| 20 * WINDOW_BYTES - step;
     // It took some at first, and then no more.
-    let at_first = |step: usize| 20 * WINDOW - step.min(3);
-    let cases: [fn(usize) -> usize; 3] = [steady, slower, at_first];
-    for (number, (left, lives)) in cases.into_iter().zip([false, true, false]).enumerate() {
+    let stops_reading = |step: usize| 20 * WINDOW_BYTES - step.min(3);
+    let cases: [fn(usize) -> usize; 3] = [never_reads, reads_slowly, stops_reading];
+    for (number, (unsent, expected)) in cases.into_iter().zip([false, true, false]).enumerate() {
         let mut harness = harness();
-        let client = harness.connect_for(1000);
-        let there = outlives(&mut harness, &client, |harness, step| {
+        let client = harness.connect_with_timeout(1000);
+        let survived = survives(&mut harness, &client, |harness, step| {
             let now = harness.now();
             harness
                 .engine
-                .set_unsent_bytes(client.conn, left(step), now);
+                .set_unsent_bytes(client.conn, unsent(step), now);
             assert!(!harness.engine.can_read(client.conn));
-            let tried_again: Vec<_> = harness.engine.paused_by_output(None).collect();
-            assert!(tried_again == [client.conn] || harness.closed(&client).is_some());
+            let paused: Vec<_> = harness.engine.paused_by_output(None).collect();
+            assert!(paused == [client.conn] || harness.close_reason(&client).is_some());
         });
-        assert_eq!(there, lives, "case {number}");
+        assert_eq!(survived, expected, "case {number}");
     }
     // While it is read, its pings are what counts.
     let mut harness = harness();
-    let client = harness.connect_for(1000);
-    let there = outlives(&mut harness, &client, |harness, step| {
+    let client = harness.connect_with_timeout(1000);
+    let survived = survives(&mut harness, &client, |harness, step| {
         let now = harness.now();
         harness
             .engine
             .set_unsent_bytes(client.conn, 1000 - step, now);
         assert!(step > 2 || harness.engine.can_read(client.conn));
     });
-    assert!(!there);
+    assert!(!survived);
 }
 
 #[test]
-fn a_slow_log_ends_no_session_that_waits_for_it_and_keeps_none_that_does_not() {
+fn slow_log_defers_expiry_only_for_sessions_waiting_on_it() {
     let mut harness = harness();
-    let (mut waiting, mut dead) = (harness.connect_for(1000), harness.connect_for(1000));
-    let mut busy = harness.connect_for(10_000);
+    let (mut waiting, mut dead) = (
+        harness.connect_with_timeout(1000),
+        harness.connect_with_timeout(1000),
+    );
+    let mut busy = harness.connect_with_timeout(10_000);
     harness.send(&mut dead, OpCode::CREATE, &create("/dead", "", 0));
-    for at in 0..12 {
-        harness.send(&mut busy, OpCode::CREATE, &create(&format!("/{at}"), "", 0));
+    for index in 0..12 {
+        harness.send(
+            &mut busy,
+            OpCode::CREATE,
+            &create(&format!("/{index}"), "", 0),
+        );
     }
     harness.send(&mut waiting, OpCode::CREATE, &create("/waiting", "", 0));
     for client in [&waiting, &dead] {
@@ -361,10 +374,10 @@ fn a_slow_log_ends_no_session_that_waits_for_it_and_keeps_none_that_does_not() {
         .iter()
         .find(|append| append.payload.windows(5).any(|part| part == b"/dead"));
     let first = first.unwrap().zxid;
-    let there = outlives(&mut harness, &waiting, |harness, step| {
+    let survived = survives(&mut harness, &waiting, |harness, step| {
         // The log gets as far as the first of them, and no further. The server stays loaded.
         if step == 5 {
-            assert_eq!(harness.closed(&dead), None);
+            assert_eq!(harness.close_reason(&dead), None);
             let now = harness.now();
             harness.engine.on_persisted(first, now);
             let mut dirty = Vec::new();
@@ -373,49 +386,52 @@ fn a_slow_log_ends_no_session_that_waits_for_it_and_keeps_none_that_does_not() {
             assert!(!harness.engine.can_read(waiting.conn));
         }
     });
-    assert!(there, "its pings wait behind its unanswered write");
-    assert_eq!(harness.closed(&dead), Some(CloseReason::SessionExpired));
+    assert!(survived, "its pings wait behind its unanswered write");
+    assert_eq!(
+        harness.close_reason(&dead),
+        Some(CloseReason::SessionExpired)
+    );
 }
 
 /// A connection as a driver has it: it asks again only when the engine says that something changed, or when output was taken.
-struct Driven {
+struct DriverConn {
     client: Client,
     frames: VecDeque<Bytes>,
-    may_read: bool,
+    can_read: bool,
     /// The peer's socket is full.
     blocked: bool,
     /// What was taken from the engine while it was not, and is not sent.
-    held: usize,
-    answered: i32,
-    written: i32,
+    unsent: usize,
+    next_xid: i32,
+    last_write_xid: i32,
 }
 
-impl Driven {
+impl DriverConn {
     /// As the driver does for every connection that the engine names.
-    fn collect(&mut self, harness: &mut Harness) {
-        assert_eq!(harness.closed(&self.client), None);
+    fn service(&mut self, harness: &mut Harness) {
+        assert_eq!(harness.close_reason(&self.client), None);
         if !self.blocked {
-            self.take(harness);
+            self.drain_output(harness);
         }
-        self.may_read = harness.engine.can_read(self.client.conn);
+        self.can_read = harness.engine.can_read(self.client.conn);
     }
 
     /// Takes what there is. Replies come in the order of requests, and a read sees what was written before it.
-    fn take(&mut self, harness: &mut Harness) {
+    fn drain_output(&mut self, harness: &mut Harness) {
         let out = harness.engine.output(self.client.conn).unwrap().split();
         let mut unread = out;
         while let Some(frame) = FrameDecoder::new(1 << 24).decode(&mut unread).unwrap() {
             let mut reader = Reader::new(&frame, "reply");
             let header = ReplyHeader::decode(&mut reader).unwrap();
-            assert_eq!((header.xid.0, header.err), (self.answered, ErrorCode::OK));
-            self.answered += 1;
+            assert_eq!((header.xid.0, header.err), (self.next_xid, ErrorCode::OK));
+            self.next_xid += 1;
             match frame.len() {
                 // A write: its Stat.
-                84 => self.written = header.xid.0,
+                84 => self.last_write_xid = header.xid.0,
                 _ => {
                     let data = reader.buffer("data").unwrap().unwrap();
-                    let written = data[..4].try_into().map(i32::from_be_bytes).unwrap();
-                    assert_eq!(written, self.written, "read {}", header.xid.0);
+                    let seen_write_xid = data[..4].try_into().map(i32::from_be_bytes).unwrap();
+                    assert_eq!(seen_write_xid, self.last_write_xid, "read {}", header.xid.0);
                 }
             }
         }
@@ -423,30 +439,30 @@ impl Driven {
 }
 
 #[test]
-fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
+fn all_replies_arrive_in_order_despite_socket_and_log_stalls() {
     const REQUESTS: i32 = 300;
     for seed in 0..testkit::scaled(30, 200) {
-        let mut random = fastrand::Rng::with_seed(seed);
+        let mut rng = fastrand::Rng::with_seed(seed);
         let mut harness = Harness::new(EngineConfig {
             max_unsent_bytes: 20_000,
-            global_outstanding_limit: random.usize(3..40),
+            global_outstanding_limit: rng.usize(3..40),
             ..config()
         });
-        let mut driven: Vec<_> = (0..3)
+        let mut conns: Vec<_> = (0..3)
             .map(|number| {
                 let path: &'static str = ["/0", "/1", "/2"][number];
                 let mut client = harness.connect();
-                let made = create(path, "\0\0\0\0", 0);
+                let create_request = create(path, "\0\0\0\0", 0);
                 assert_eq!(
-                    harness.code(&mut client, OpCode::CREATE, &made),
+                    harness.code(&mut client, OpCode::CREATE, &create_request),
                     ErrorCode::OK
                 );
                 let request = |xid: i32| {
-                    if random.u8(..) < 200 {
+                    if rng.u8(..) < 200 {
                         return get(xid, path);
                     }
                     let mut data = xid.to_be_bytes().to_vec();
-                    data.resize(random.usize(4..9000), 0);
+                    data.resize(rng.usize(4..9000), 0);
                     let set = SetDataRequest {
                         path: path.into(),
                         data: Some(data.into()),
@@ -454,95 +470,95 @@ fn however_peers_and_the_log_stall_every_request_is_answered_in_order() {
                     };
                     frame(xid, OpCode::SET_DATA, &set)
                 };
-                Driven {
+                DriverConn {
                     client,
                     frames: (0..REQUESTS).map(request).collect(),
-                    may_read: true,
+                    can_read: true,
                     blocked: false,
-                    held: 0,
-                    answered: 0,
-                    written: 0,
+                    unsent: 0,
+                    next_xid: 0,
+                    last_write_xid: 0,
                 }
             })
             .collect();
-        let (mut safe, mut appends, mut dirty) = (None, Vec::new(), Vec::new());
+        let (mut durable, mut appends, mut dirty) = (None, Vec::new(), Vec::new());
         harness.engine.take_dirty(&mut dirty);
         dirty.clear();
-        let mut calm = 0;
+        let mut idle_steps = 0;
         // In the end nothing stalls any more, and all comes to rest.
         for step in 0.. {
             assert!(step < 200_000, "seed {seed} never ends");
-            let stalls = step < 3000;
-            let one = random.usize(0..3);
+            let stalling = step < 3000;
+            let index = rng.usize(0..3);
             let (now, wall) = (harness.now(), harness.wall());
-            let before = driven.iter().map(|one| one.answered).sum::<i32>();
-            match random.u8(0..6) {
-                0 | 1 if driven[one].may_read => {
-                    let one = &mut driven[one];
-                    for _ in 0..random.usize(1..60) {
-                        if one.frames.front().is_none_or(|next| {
+            let before = conns.iter().map(|state| state.next_xid).sum::<i32>();
+            match rng.u8(0..6) {
+                0 | 1 if conns[index].can_read => {
+                    let state = &mut conns[index];
+                    for _ in 0..rng.usize(1..60) {
+                        if state.frames.front().is_none_or(|next| {
                             !harness
                                 .engine
-                                .handle_frame(one.client.conn, next, now, wall)
+                                .handle_frame(state.client.conn, next, now, wall)
                         }) {
                             break;
                         }
-                        one.frames.pop_front();
+                        state.frames.pop_front();
                     }
-                    one.collect(&mut harness);
+                    state.service(&mut harness);
                 }
-                2 if stalls || driven[one].blocked => {
-                    let one = &mut driven[one];
-                    one.blocked = stalls && random.bool();
-                    one.held = if one.blocked {
-                        random.usize(0..40_000)
+                2 if stalling || conns[index].blocked => {
+                    let state = &mut conns[index];
+                    state.blocked = stalling && rng.bool();
+                    state.unsent = if state.blocked {
+                        rng.usize(0..40_000)
                     } else {
                         0
                     };
                     harness
                         .engine
-                        .set_unsent_bytes(one.client.conn, one.held, now);
-                    one.collect(&mut harness);
+                        .set_unsent_bytes(state.client.conn, state.unsent, now);
+                    state.service(&mut harness);
                 }
                 3 => {
                     harness.engine.take_appends(&mut appends);
-                    let count = if stalls {
-                        random.usize(0..=appends.len())
+                    let count = if stalling {
+                        rng.usize(0..=appends.len())
                     } else {
                         appends.len()
                     };
                     if let Some(last) = appends.drain(..count).last() {
-                        safe = Some(last.zxid);
+                        durable = Some(last.zxid);
                     }
                 }
                 4 => {
-                    if let Some(safe) = safe.take() {
-                        harness.engine.on_persisted(safe, now);
+                    if let Some(durable) = durable.take() {
+                        harness.engine.on_persisted(durable, now);
                     }
                 }
                 _ => harness.engine.run_pending(now, wall),
             }
             harness.engine.take_dirty(&mut dirty);
             for conn in dirty.drain(..) {
-                let one = driven.iter_mut().find(|one| one.client.conn == conn);
-                one.unwrap().collect(&mut harness);
+                let state = conns.iter_mut().find(|state| state.client.conn == conn);
+                state.unwrap().service(&mut harness);
             }
-            let after = driven.iter().map(|one| one.answered).sum::<i32>();
-            calm = if stalls || after > before {
+            let after = conns.iter().map(|state| state.next_xid).sum::<i32>();
+            idle_steps = if stalling || after > before {
                 0
             } else {
-                calm + 1
+                idle_steps + 1
             };
-            if calm > 200 {
+            if idle_steps > 200 {
                 break;
             }
         }
-        for one in &driven {
+        for state in &conns {
             assert_eq!(
-                one.answered,
+                state.next_xid,
                 REQUESTS,
                 "seed {seed}: {} wait",
-                one.frames.len()
+                state.frames.len()
             );
         }
     }

@@ -11,7 +11,7 @@ use zk_server_lite::pipeline::{CloseReason, Database, EngineConfig};
 use zk_server_lite::tree::DataTree;
 
 /// One request of each shape, with lists and texts in it.
-fn bodies() -> Vec<Request<'static>> {
+fn sample_requests() -> Vec<Request<'static>> {
     let acl = || Some(vec![Acl::open_unsafe()]);
     let paths = || Some(vec!["/a".into(), "/b".into()]);
     vec![
@@ -70,24 +70,24 @@ fn bodies() -> Vec<Request<'static>> {
 }
 
 #[test]
-fn fs_m3_every_opcode_with_every_body_cut_at_every_byte_harms_nobody() {
+fn fs_m3_truncated_request_of_any_opcode_gets_reply_or_close() {
     let mut harness = Harness::new(config());
-    let mut bystander = harness.connect_for(10_000);
+    let mut bystander = harness.connect_with_timeout(10_000);
     let get = PathWatchRequest {
         path: "/zookeeper".into(),
         watch: false,
     };
-    for body in bodies() {
+    for body in sample_requests() {
         let mut bytes = BytesMut::new();
         body.encode(&mut bytes);
         for op in (-128..=127).map(OpCode) {
             let mut client = harness.connect();
-            for cut in 0..=bytes.len() {
-                harness.send(&mut client, op, &Raw(bytes[..cut].to_vec()));
+            for len in 0..=bytes.len() {
+                harness.send(&mut client, op, &Raw(bytes[..len].to_vec()));
                 harness.commit();
-                let answered = !harness.received(&mut client).is_empty();
-                let closed = harness.closed(&client).is_some();
-                assert!(answered || closed, "{op:?} cut at {cut}: silence");
+                let replied = !harness.received(&mut client).is_empty();
+                let closed = harness.close_reason(&client).is_some();
+                assert!(replied || closed, "{op:?} cut at {len}: silence");
                 if closed {
                     harness.engine.detach(client.conn);
                     client = harness.connect();
@@ -103,20 +103,23 @@ fn fs_m3_every_opcode_with_every_body_cut_at_every_byte_harms_nobody() {
 }
 
 #[test]
-fn short_frames_and_foreign_handshakes_end_their_connection() {
+fn short_request_or_handshake_frame_closes_connection() {
     for length in 0..8 {
         let mut harness = Harness::new(config());
         let client = harness.connect();
-        harness.frame(&client, Bytes::from(vec![0; length]));
-        assert_eq!(harness.closed(&client), Some(CloseReason::BadFrame));
+        harness.send_frame(&client, Bytes::from(vec![0; length]));
+        assert_eq!(harness.close_reason(&client), Some(CloseReason::BadFrame));
         let fresh = harness.attach();
-        harness.frame(&fresh, Bytes::from(vec![0; length]));
-        assert_eq!(harness.closed(&fresh), Some(CloseReason::BadHandshake));
+        harness.send_frame(&fresh, Bytes::from(vec![0; length]));
+        assert_eq!(
+            harness.close_reason(&fresh),
+            Some(CloseReason::BadHandshake)
+        );
     }
 }
 
 #[test]
-fn fs_m4_paths_that_no_node_can_have_are_refused_everywhere() {
+fn fs_m4_create_rejects_invalid_paths_and_allows_deep_nesting() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let long = format!("/{}", "x".repeat(1 << 20));
@@ -134,11 +137,11 @@ fn fs_m4_paths_that_no_node_can_have_are_refused_everywhere() {
         (&deep, ErrorCode::NO_NODE),
         (&long, ErrorCode::OK),
     ] {
-        let shown = &path[..path.len().min(20)];
+        let prefix = &path[..path.len().min(20)];
         assert_eq!(
             harness.code(&mut client, OpCode::CREATE, &create(path, "", 0)),
             code,
-            "{shown}"
+            "{prefix}"
         );
     }
     // As deep as one likes, step by step; and down again.
@@ -154,7 +157,7 @@ fn fs_m4_paths_that_no_node_can_have_are_refused_everywhere() {
 }
 
 #[test]
-fn fs_m7_lists_of_thousands_of_entries_take_no_square_of_time_and_do_not_multiply() {
+fn fs_m7_huge_acl_is_accepted_but_auth_expansion_is_bounded() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let entry = |perms, scheme: &'static str, id: String| Acl {
@@ -162,7 +165,7 @@ fn fs_m7_lists_of_thousands_of_entries_take_no_square_of_time_and_do_not_multipl
         id: Id::new(scheme, id),
     };
     let many: Vec<Acl> = (0..20_000)
-        .map(|at| entry(31, "digest", format!("u{at}:h")))
+        .map(|index| entry(31, "digest", format!("u{index}:h")))
         .collect();
     let request = |path: &'static str, acl: &[Acl]| {
         Request::Create(CreateRequest {
@@ -177,27 +180,30 @@ fn fs_m7_lists_of_thousands_of_entries_take_no_square_of_time_and_do_not_multipl
         ErrorCode::OK
     );
     // Identities are bounded.
-    let mut refused = None;
-    for at in 0..1000 {
+    let mut first_rejected = None;
+    for index in 0..1000 {
         let packet = AuthPacket {
             auth_type: 0,
             scheme: "digest".into(),
-            auth: Bytes::from(format!("user{at}:pw")).into(),
+            auth: Bytes::from(format!("user{index}:pw")).into(),
         };
         if harness.code(&mut client, OpCode::AUTH, &packet) != ErrorCode::OK {
-            refused = Some(at);
+            first_rejected = Some(index);
             break;
         }
     }
-    assert!(refused.is_some_and(|at| at > 100), "{refused:?}");
-    assert_eq!(harness.closed(&client), Some(CloseReason::AuthFailed));
+    assert!(
+        first_rejected.is_some_and(|index| index > 100),
+        "{first_rejected:?}"
+    );
+    assert_eq!(harness.close_reason(&client), Some(CloseReason::AuthFailed));
     // And what they expand to.
     let mut client = harness.connect();
-    for at in 0..100 {
+    for index in 0..100 {
         let packet = AuthPacket {
             auth_type: 0,
             scheme: "digest".into(),
-            auth: Bytes::from(format!("user{at}:pw")).into(),
+            auth: Bytes::from(format!("user{index}:pw")).into(),
         };
         assert_eq!(
             harness.code(&mut client, OpCode::AUTH, &packet),
@@ -222,7 +228,7 @@ fn fs_m7_lists_of_thousands_of_entries_take_no_square_of_time_and_do_not_multipl
 }
 
 #[test]
-fn fs_m7_a_request_that_stands_for_more_than_a_log_takes_is_refused_whole() {
+fn fs_m7_multi_that_expands_past_log_entry_limit_is_rejected() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let packet = AuthPacket {
@@ -251,8 +257,8 @@ fn fs_m7_a_request_that_stands_for_more_than_a_log_takes_is_refused_whole() {
     };
     let nodes = harness.engine.tree().node_count();
     let before = harness.engine.work();
-    let refused = harness.code(&mut client, OpCode::MULTI, &multi(5000));
-    assert_eq!(refused, ErrorCode::MARSHALLING_ERROR);
+    let code = harness.code(&mut client, OpCode::MULTI, &multi(5000));
+    assert_eq!(code, ErrorCode::MARSHALLING_ERROR);
     assert_eq!(harness.engine.tree().node_count(), nodes);
     assert!(harness.log.last().unwrap().payload.len() < 100);
     assert!(harness.engine.work().since(before).bytes < 1 << 20);
@@ -268,7 +274,7 @@ fn fs_m7_a_request_that_stands_for_more_than_a_log_takes_is_refused_whole() {
 
 #[test]
 #[ignore = "slow: 40,000 ACL entries"]
-fn fs_m7_operations_that_each_look_through_a_long_list_are_refused_before_they_take_long() {
+fn fs_m7_multi_with_excessive_acl_checks_is_rejected_early() {
     let mut harness = Harness::new(config());
     let (mut client, mut other) = (harness.connect(), harness.connect());
     let entry = |number: u32| Acl {
@@ -276,11 +282,11 @@ fn fs_m7_operations_that_each_look_through_a_long_list_are_refused_before_they_t
         id: Id::new("ip", std::net::Ipv4Addr::from_bits(number).to_string()),
     };
     let mut acl: Vec<_> = (0..40_000).map(entry).collect();
-    let own = Acl {
+    let allow_localhost = Acl {
         perms: Perms::ALL,
         id: Id::new("ip", "127.0.0.1"),
     };
-    acl.push(own);
+    acl.push(allow_localhost);
     let guarded = Request::Create(CreateRequest {
         path: "/guarded".into(),
         data: None,
@@ -300,19 +306,19 @@ fn fs_m7_operations_that_each_look_through_a_long_list_are_refused_before_they_t
         watch: false,
     });
     for (op, operation) in [(OpCode::MULTI, check), (OpCode::MULTI_READ, read)] {
-        for (count, answer) in [(10, ErrorCode::OK), (30_000, ErrorCode::MARSHALLING_ERROR)] {
+        for (count, expected) in [(10, ErrorCode::OK), (30_000, ErrorCode::MARSHALLING_ERROR)] {
             let ops = vec![operation.clone(); count];
             let before = harness.engine.work();
-            let answered = harness.code(&mut other, op, &Request::Multi(MultiRequest { ops }));
-            assert_eq!(answered, answer, "{count} of {op:?}");
-            let done = harness.engine.work().since(before);
-            assert!(done.items < 110_000, "{done:?}");
+            let actual = harness.code(&mut other, op, &Request::Multi(MultiRequest { ops }));
+            assert_eq!(actual, expected, "{count} of {op:?}");
+            let work = harness.engine.work().since(before);
+            assert!(work.items < 110_000, "{work:?}");
         }
     }
 }
 
 #[test]
-fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
+fn requests_pipelined_after_handshake_get_replies_in_order() {
     let mut harness = Harness::new(config());
     let mut client = harness.attach();
     let connect = ConnectRequest {
@@ -321,13 +327,13 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
     };
     let mut bytes = BytesMut::new();
     connect.encode(&mut bytes);
-    harness.frame(&client, bytes.freeze());
+    harness.send_frame(&client, bytes.freeze());
     let auth = |scheme: &'static str| AuthPacket {
         auth_type: 0,
         scheme: scheme.into(),
         auth: Bytes::from_static(b"bob:pw").into(),
     };
-    let own = Request::Create(CreateRequest {
+    let create_with_auth_acl = Request::Create(CreateRequest {
         path: "/own".into(),
         data: None,
         acl: Some(vec![Acl {
@@ -337,7 +343,7 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
         flags: 0,
     });
     harness.send(&mut client, OpCode::AUTH, &auth("digest"));
-    harness.send(&mut client, OpCode::CREATE, &own);
+    harness.send(&mut client, OpCode::CREATE, &create_with_auth_acl);
     harness.send(&mut client, OpCode::SASL, &SaslRequest::default());
     harness.send(&mut client, OpCode::AUTH, &auth("nonsense"));
     // Behind what ends the connection.
@@ -346,7 +352,7 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
     harness.commit();
     let response = harness.next_frame(&mut client).unwrap();
     assert_eq!(response.len(), 36, "the handshake is answered first");
-    let answers: Vec<_> = harness
+    let replies: Vec<_> = harness
         .received(&mut client)
         .into_iter()
         .map(|received| match received {
@@ -356,7 +362,7 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
         .collect();
     let ok = ErrorCode::OK;
     assert_eq!(
-        answers,
+        replies,
         [
             (Xid(1), Zxid(0), ok, 0),
             (Xid(2), Zxid(2), ok, 8),
@@ -364,7 +370,7 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
             (Xid(4), Zxid(0), ErrorCode::AUTH_FAILED, 0),
         ]
     );
-    assert_eq!(harness.closed(&client), Some(CloseReason::AuthFailed));
+    assert_eq!(harness.close_reason(&client), Some(CloseReason::AuthFailed));
     assert!(harness.engine.tree().find("/never").is_none());
     assert_eq!(
         harness
@@ -378,11 +384,11 @@ fn answers_keep_their_turn_behind_a_handshake_that_is_not_answered() {
 }
 
 #[test]
-fn the_root_is_one_node_under_both_its_names() {
+fn outstanding_set_acl_on_root_applies_to_child_create() {
     // The parent of /a is the root; what is on its way for the one holds for the other.
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
-    let lock = SetAclRequest {
+    let set_read_only = SetAclRequest {
         path: "/".into(),
         acl: Some(vec![Acl {
             perms: Perms::READ,
@@ -390,7 +396,7 @@ fn the_root_is_one_node_under_both_its_names() {
         }]),
         version: -1,
     };
-    harness.send(&mut client, OpCode::SET_ACL, &lock);
+    harness.send(&mut client, OpCode::SET_ACL, &set_read_only);
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
     harness.commit();
     let errors: Vec<_> = harness
@@ -406,7 +412,7 @@ fn the_root_is_one_node_under_both_its_names() {
 
 /// Usage lies in a node that clients may write. Java counts on from there and wraps.
 #[test]
-fn usage_that_a_client_set_to_the_ends_of_the_range_wraps_when_served_and_when_replayed() {
+fn quota_usage_wraps_on_overflow_when_serving_and_replaying() {
     const STATS: &str = "/zookeeper/quota/a/zookeeper_stats";
     let limits =
         "count=-1,bytes=-1=;byteHardLimit=9223372036854775807;countHardLimit=9223372036854775807";
@@ -440,18 +446,18 @@ fn usage_that_a_client_set_to_the_ends_of_the_range_wraps_when_served_and_when_r
             let err = harness.code(&mut client, OpCode::CREATE, &create(path, data, 0));
             assert_eq!(err, ErrorCode::OK);
         }
-        let most = "count=9223372036854775807,bytes=9223372036854775807";
-        let least = "count=-9223372036854775808,bytes=-9223372036854775808";
+        let max_usage = "count=9223372036854775807,bytes=9223372036854775807";
+        let min_usage = "count=-9223372036854775808,bytes=-9223372036854775808";
         let steps = [
-            (OpCode::SET_DATA, set(STATS, most), most),
-            (OpCode::CREATE, create("/a/x", "1", 0), least),
+            (OpCode::SET_DATA, set(STATS, max_usage), max_usage),
+            (OpCode::CREATE, create("/a/x", "1", 0), min_usage),
             (
                 OpCode::SET_DATA,
                 set("/a/x", ""),
                 "count=-9223372036854775808,bytes=9223372036854775807",
             ),
-            (OpCode::SET_DATA, set("/a/x", "1"), least),
-            (OpCode::DELETE, delete.clone(), most),
+            (OpCode::SET_DATA, set("/a/x", "1"), min_usage),
+            (OpCode::DELETE, delete.clone(), max_usage),
         ];
         for (op, request, expected) in steps {
             assert_eq!(harness.code(&mut client, op, &request), ErrorCode::OK);
@@ -462,6 +468,6 @@ fn usage_that_a_client_set_to_the_ends_of_the_range_wraps_when_served_and_when_r
             let (header, txn, digest) = decode_txn(&append.payload).unwrap();
             database.replay(&header, &txn, digest);
         }
-        assert_eq!(usage(&database.tree), most);
+        assert_eq!(usage(&database.tree), max_usage);
     }
 }

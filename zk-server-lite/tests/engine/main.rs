@@ -2,19 +2,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
-mod any_log;
+mod arbitrary_logs;
 mod basic;
 mod bounds;
 mod checks;
 mod cves;
 mod digests;
 mod flow;
-mod followers;
 mod hostile;
-mod images;
+mod learners;
 mod multi;
 mod recovery;
 mod replay;
+mod snap_sync;
 mod support;
-mod tree_image;
+mod tree_checks;
 mod watches;

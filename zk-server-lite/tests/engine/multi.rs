@@ -49,7 +49,7 @@ fn multi(ops: Vec<MultiOp<'static>>) -> Request<'static> {
 }
 
 /// The codes of a multi's results; success is `None`.
-fn codes(harness: &mut Harness, ops: Vec<MultiOp<'static>>) -> Vec<Option<ErrorCode>> {
+fn result_codes(harness: &mut Harness, ops: Vec<MultiOp<'static>>) -> Vec<Option<ErrorCode>> {
     let mut client = harness.connect();
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI, &multi(ops));
     assert_eq!(header.err, ErrorCode::OK, "failures are in the results");
@@ -67,7 +67,7 @@ fn codes(harness: &mut Harness, ops: Vec<MultiOp<'static>>) -> Vec<Option<ErrorC
 }
 
 #[test]
-fn each_operation_has_its_result() {
+fn multi_returns_one_result_per_operation() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let ops = vec![
@@ -127,7 +127,7 @@ fn each_operation_has_its_result() {
 
 /// Found by the differential test: in a multi Java goes by the flags, alone by the operation.
 #[test]
-fn a_create_with_the_flags_of_a_container_makes_one() {
+fn create_with_container_flags_makes_container_only_in_multi() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let ops = vec![
@@ -162,7 +162,7 @@ fn a_create_with_the_flags_of_a_container_makes_one() {
 }
 
 #[test]
-fn a_failure_is_told_where_it_is_and_leaves_nothing() {
+fn failed_multi_identifies_failing_operation_and_has_no_effect() {
     let mut harness = Harness::new(config());
     let some = Some;
     use ErrorCode as E;
@@ -216,7 +216,7 @@ fn a_failure_is_told_where_it_is_and_leaves_nothing() {
     for (ops, expected) in rows {
         let before = harness.engine.tree().node_count();
         let text = format!("{ops:?}");
-        assert_eq!(codes(&mut harness, ops), expected, "{text}");
+        assert_eq!(result_codes(&mut harness, ops), expected, "{text}");
         assert_eq!(harness.engine.tree().node_count(), before);
     }
     // No failed create moved the root's counter: two creates passed, and a number is the next.
@@ -235,7 +235,7 @@ fn a_failure_is_told_where_it_is_and_leaves_nothing() {
 }
 
 #[test]
-fn what_follows_a_failed_multi_in_the_same_batch_does_not_see_it() {
+fn failed_multi_is_invisible_to_later_requests_in_same_batch() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let failing = multi(vec![MultiOp::Create(create("/a", 0)), delete("/nope")]);
@@ -263,7 +263,7 @@ fn what_follows_a_failed_multi_in_the_same_batch_does_not_see_it() {
 }
 
 #[test]
-fn reads_and_writes_do_not_mix() {
+fn multi_and_multi_read_reject_unsupported_operations() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let mixed = || {
@@ -309,7 +309,7 @@ fn reads_and_writes_do_not_mix() {
 }
 
 #[test]
-fn reads_are_answered_one_by_one() {
+fn multi_read_operations_succeed_or_fail_independently() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let ops = vec![
@@ -344,7 +344,7 @@ fn reads_are_answered_one_by_one() {
 }
 
 #[test]
-fn fs_m5_a_multi_of_twenty_thousand_operations_is_one_transaction() {
+fn fs_m5_multi_with_20000_operations_is_one_transaction() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let ops = (0..20_000)

@@ -33,7 +33,7 @@ fn load_from(directory: &Path, logs: &Path) -> (RecoveryReport, Database) {
 }
 
 #[test]
-fn snapshots_and_logs_of_java_load_with_javas_digests() {
+fn java_data_directories_load_with_matching_digests() {
     for name in [
         "standalone-plain",
         "standalone-gz",
@@ -70,7 +70,7 @@ fn snapshots_and_logs_of_java_load_with_javas_digests() {
 }
 
 #[test]
-fn a_whole_log_replays_to_the_tree_of_the_snapshot() {
+fn full_log_replay_matches_newest_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let from = sample("standalone-plain");
     let mut newest = (Zxid(0), PathBuf::new());
@@ -83,10 +83,10 @@ fn a_whole_log_replays_to_the_tree_of_the_snapshot() {
             newest = newest.max((Zxid(i64::from_str_radix(zxid, 16).unwrap()), to));
         }
     }
-    let (_, whole) = load(directory.path());
+    let (_, from_snapshot) = load(directory.path());
     std::fs::remove_file(&newest.1).unwrap();
     let (recovered, replayed) = load(directory.path());
     assert!(recovered.replayed > 10);
-    assert_eq!(replayed.tree.digest(), whole.tree.digest());
-    assert_eq!(replayed.sessions, whole.sessions);
+    assert_eq!(replayed.tree.digest(), from_snapshot.tree.digest());
+    assert_eq!(replayed.sessions, from_snapshot.sessions);
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::{Client, Harness, Received, config};
-use crate::tree_image::{JavaWalk, Walk, audit, image};
+use crate::tree_checks::{JavaSnapshotWalk, SnapshotWalk, audit, dump_tree};
 use bytes::Bytes;
 use proptest::prelude::*;
 use zk_proto::session::*;
@@ -37,7 +37,7 @@ fn path(number: u8) -> String {
     }
 }
 
-fn list(number: u8) -> Vec<Acl> {
+fn acl_for(number: u8) -> Vec<Acl> {
     let digest = |user: &'static str| Acl {
         perms: Perms::ALL,
         id: Id::new("digest", user),
@@ -51,73 +51,75 @@ fn list(number: u8) -> Vec<Acl> {
 
 pub(crate) fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        5 => (0..2usize, any::<u8>(), 0..5i32).prop_map(|(who, at, flags)| Step::Create(who, at, flags)),
+        5 => (0..2usize, any::<u8>(), 0..5i32).prop_map(|(client_index, path_id, flags)| Step::Create(client_index, path_id, flags)),
         4 => any::<u8>().prop_map(Step::Delete),
-        3 => (any::<u8>(), any::<u8>()).prop_map(|(at, data)| Step::SetData(at, data)),
-        2 => (any::<u8>(), any::<u8>()).prop_map(|(at, acl)| Step::SetAcl(at, acl)),
+        3 => (any::<u8>(), any::<u8>()).prop_map(|(path_id, data)| Step::SetData(path_id, data)),
+        2 => (any::<u8>(), any::<u8>()).prop_map(|(path_id, acl)| Step::SetAcl(path_id, acl)),
         3 => (0..2usize, prop::collection::vec((any::<u8>(), any::<u8>()), 1..6))
-            .prop_map(|(who, ops)| Step::Multi(who, ops)),
+            .prop_map(|(client_index, ops)| Step::Multi(client_index, ops)),
         1 => (0..2usize).prop_map(Step::Close),
     ]
 }
 
 pub(crate) fn request(step: &Step) -> Option<(usize, OpCode, Request<'static>)> {
-    let create = |at: u8, flags| CreateRequest {
-        path: path(at).into(),
-        data: Some(Bytes::from(vec![at; usize::from(at % 5)])),
-        acl: Some(list(at)),
+    let create = |path_id: u8, flags| CreateRequest {
+        path: path(path_id).into(),
+        data: Some(Bytes::from(vec![path_id; usize::from(path_id % 5)])),
+        acl: Some(acl_for(path_id)),
         flags,
     };
     Some(match step {
-        Step::Create(who, at, 4) => (
-            *who,
+        Step::Create(client_index, path_id, 4) => (
+            *client_index,
             OpCode::CREATE_CONTAINER,
-            Request::Create(create(*at, 4)),
+            Request::Create(create(*path_id, 4)),
         ),
-        Step::Create(who, at, flags) => {
-            (*who, OpCode::CREATE, Request::Create(create(*at, *flags)))
-        }
-        Step::Delete(at) => (
+        Step::Create(client_index, path_id, flags) => (
+            *client_index,
+            OpCode::CREATE,
+            Request::Create(create(*path_id, *flags)),
+        ),
+        Step::Delete(path_id) => (
             0,
             OpCode::DELETE,
             Request::Delete(DeleteRequest {
-                path: path(*at).into(),
+                path: path(*path_id).into(),
                 version: -1,
             }),
         ),
-        Step::SetData(at, data) => (
+        Step::SetData(path_id, data) => (
             0,
             OpCode::SET_DATA,
             Request::SetData(SetDataRequest {
-                path: path(*at).into(),
+                path: path(*path_id).into(),
                 data: (data % 7 > 0).then(|| vec![*data; usize::from(data % 7)].into()),
                 version: -1,
             }),
         ),
-        Step::SetAcl(at, acl) => (
+        Step::SetAcl(path_id, acl) => (
             0,
             OpCode::SET_ACL,
             Request::SetAcl(SetAclRequest {
-                path: path(*at).into(),
-                acl: Some(list(*acl)),
+                path: path(*path_id).into(),
+                acl: Some(acl_for(*acl)),
                 version: -1,
             }),
         ),
-        Step::Multi(who, ops) => {
-            let delete = |at: u8| DeleteRequest {
-                path: path(at).into(),
+        Step::Multi(client_index, ops) => {
+            let delete = |path_id: u8| DeleteRequest {
+                path: path(path_id).into(),
                 version: -1,
             };
-            let ops = ops.iter().map(|(kind, at)| match kind % 11 {
-                0 | 1 => MultiOp::Create(create(*at, 0)),
-                2 => MultiOp::Create(create(*at, 2)),
-                3 => MultiOp::Create2(create(*at, 1)),
-                4 => MultiOp::Create(create(*at, 4)),
-                5 => MultiOp::CreateContainer(create(*at, 4)),
+            let ops = ops.iter().map(|(kind, path_id)| match kind % 11 {
+                0 | 1 => MultiOp::Create(create(*path_id, 0)),
+                2 => MultiOp::Create(create(*path_id, 2)),
+                3 => MultiOp::Create2(create(*path_id, 1)),
+                4 => MultiOp::Create(create(*path_id, 4)),
+                5 => MultiOp::CreateContainer(create(*path_id, 4)),
                 6 => {
                     let CreateRequest {
                         path, data, acl, ..
-                    } = create(*at, 0);
+                    } = create(*path_id, 0);
                     MultiOp::CreateTtl(CreateTtlRequest {
                         path,
                         data,
@@ -126,19 +128,20 @@ pub(crate) fn request(step: &Step) -> Option<(usize, OpCode, Request<'static>)> 
                         ttl: 1000,
                     })
                 }
-                7 | 8 => MultiOp::Delete(delete(*at)),
+                7 | 8 => MultiOp::Delete(delete(*path_id)),
                 9 => MultiOp::Check(CheckVersionRequest {
-                    path: path(*at).into(),
+                    path: path(*path_id).into(),
                     version: i32::from(kind % 2) - 1,
                 }),
                 _ => MultiOp::SetData(SetDataRequest {
-                    path: path(*at).into(),
-                    data: (at % 3 > 0).then(|| vec![*at; usize::from(at % 3)].into()),
+                    path: path(*path_id).into(),
+                    data: (path_id % 3 > 0)
+                        .then(|| vec![*path_id; usize::from(path_id % 3)].into()),
                     version: -1,
                 }),
             });
             (
-                *who,
+                *client_index,
                 OpCode::MULTI,
                 Request::Multi(MultiRequest { ops: ops.collect() }),
             )
@@ -154,57 +157,66 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     for step in steps {
         let tree = harness.engine.tree();
         let sessions: Vec<_> = harness.engine.sessions().collect();
-        java_walks.push(JavaWalk::begin(tree, sessions.clone()));
-        walks.push(Walk::begin(tree, sessions));
+        java_walks.push(JavaSnapshotWalk::start(tree, sessions.clone()));
+        walks.push(SnapshotWalk::start(tree, sessions));
         match (request(step), step) {
-            (Some((who, op, request)), _) => {
-                harness.call(&mut clients[who], op, &request);
+            (Some((client_index, op, request)), _) => {
+                harness.call(&mut clients[client_index], op, &request);
             }
-            (None, Step::Close(who)) => {
+            (None, Step::Close(client_index)) => {
                 harness.call(
-                    &mut clients[*who],
+                    &mut clients[*client_index],
                     OpCode::CLOSE_SESSION,
                     &crate::support::Raw(vec![]),
                 );
-                clients[*who] = harness.connect();
+                clients[*client_index] = harness.connect();
             }
             (None, _) => {}
         }
         // Every other walk goes on by one node, so it sees the tree at many times; the rest see only its end.
         let tree = harness.engine.tree();
         for walk in walks.iter_mut().step_by(2) {
-            walk.go(tree, 1);
+            walk.advance(tree, 1);
         }
         for walk in java_walks.iter_mut().step_by(2) {
-            walk.go(tree, 1);
+            walk.advance(tree, 1);
         }
     }
-    let served = harness.engine.tree();
-    audit(served, true);
+    let live = harness.engine.tree();
+    audit(live, true);
     for mut walk in walks {
-        walk.go(served, usize::MAX);
-        same(
+        walk.advance(live, usize::MAX);
+        assert_matches_live_tree(
             &walk.restore(true, &harness.log),
             &harness,
             walk.cursor.zxid,
         )?;
     }
     for mut walk in java_walks {
-        walk.go(served, usize::MAX);
+        walk.advance(live, usize::MAX);
         let zxid = walk.zxid;
-        same(&walk.restore(&harness.log), &harness, zxid)?;
+        assert_matches_live_tree(&walk.restore(&harness.log), &harness, zxid)?;
     }
-    prop_assert_eq!(served.last_zxid(), Zxid(harness.log.len() as i64));
+    prop_assert_eq!(live.last_zxid(), Zxid(harness.log.len() as i64));
     Ok(())
 }
 
 /// Whether what a snapshot and the log lead to is what served.
-fn same(restored: &Database, harness: &Harness, from: Zxid) -> Result<(), TestCaseError> {
-    let served = harness.engine.tree();
-    prop_assert_eq!(image(&restored.tree), image(served), "from {:?}", from);
-    prop_assert_eq!(restored.tree.digest(), served.digest());
-    prop_assert_eq!(restored.tree.data_size(), served.data_size());
-    prop_assert_eq!(restored.tree.last_zxid(), served.last_zxid());
+fn assert_matches_live_tree(
+    restored: &Database,
+    harness: &Harness,
+    from: Zxid,
+) -> Result<(), TestCaseError> {
+    let live = harness.engine.tree();
+    prop_assert_eq!(
+        dump_tree(&restored.tree),
+        dump_tree(live),
+        "from {:?}",
+        from
+    );
+    prop_assert_eq!(restored.tree.digest(), live.digest());
+    prop_assert_eq!(restored.tree.data_size(), live.data_size());
+    prop_assert_eq!(restored.tree.last_zxid(), live.last_zxid());
     let sessions: BTreeMap<_, _> = harness.engine.sessions().collect();
     prop_assert_eq!(&restored.sessions, &sessions);
     let ephemerals = |tree: &DataTree| -> Vec<(SessionId, Vec<String>)> {
@@ -212,41 +224,41 @@ fn same(restored: &Database, harness: &Harness, from: Zxid) -> Result<(), TestCa
             .map(|(id, paths)| (id, paths.iter().map(|path| path.to_string()).collect()))
             .collect()
     };
-    prop_assert_eq!(ephemerals(&restored.tree), ephemerals(served));
+    prop_assert_eq!(ephemerals(&restored.tree), ephemerals(live));
     Ok(())
 }
 
 /// What the log does after a step.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Pace {
-    Waits,
-    ForcesHalf,
-    ForcesAll,
+pub(crate) enum FsyncProgress {
+    Stalled,
+    Half,
+    All,
 }
 
-pub(crate) fn pace() -> impl Strategy<Value = Pace> {
-    prop_oneof![3 => Just(Pace::Waits), 1 => Just(Pace::ForcesHalf), 1 => Just(Pace::ForcesAll)]
+pub(crate) fn fsync_progress() -> impl Strategy<Value = FsyncProgress> {
+    prop_oneof![3 => Just(FsyncProgress::Stalled), 1 => Just(FsyncProgress::Half), 1 => Just(FsyncProgress::All)]
 }
 
 /// Lets the log catch up with a part of what it was not told to be safe yet.
-fn force(harness: &mut Harness, pace: Pace) {
+fn advance_fsync(harness: &mut Harness, progress: FsyncProgress) {
     harness.engine.take_appends(&mut harness.log);
-    let safe = harness.engine.tree().last_zxid().0;
+    let durable = harness.engine.tree().last_zxid().0;
     let last = harness.log.last().map_or(0, |append| append.zxid.0);
-    let up_to = match pace {
-        Pace::Waits => return,
-        Pace::ForcesHalf => safe + (last - safe) / 2,
-        Pace::ForcesAll => last,
+    let up_to = match progress {
+        FsyncProgress::Stalled => return,
+        FsyncProgress::Half => durable + (last - durable) / 2,
+        FsyncProgress::All => last,
     };
     let now = harness.now();
     harness.engine.on_persisted(Zxid(up_to), now);
 }
 
-/// Runs steps while the log keeps its pace and the engine does `piece` in each call. Returns all there was to see: the log,
+/// Runs steps while the log keeps its pace and the engine does `limit` in each call. Returns all there was to see: the log,
 /// what each client received, and the events of those that watch.
-fn paced(steps: &[(Step, Pace)], piece: Work) -> (Harness, Vec<Vec<Received>>) {
+fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<Vec<Received>>) {
     let mut harness = Harness::new(EngineConfig {
-        work_limit: piece,
+        work_limit: limit,
         ..config()
     });
     let mut clients: Vec<Client> = (0..2).map(|_| harness.connect()).collect();
@@ -263,83 +275,86 @@ fn paced(steps: &[(Step, Pace)], piece: Work) -> (Harness, Vec<Vec<Received>>) {
             harness.call(watcher, OpCode::EXISTS, &request);
         }
     }
-    let mut seen = [Vec::new(), Vec::new()];
-    for (number, (step, pace)) in steps.iter().enumerate() {
-        let asking = &mut watchers[number % 20];
-        harness.send(asking, OpCode::PING, &crate::support::Raw(vec![]));
+    let mut received = [Vec::new(), Vec::new()];
+    for (number, (step, progress)) in steps.iter().enumerate() {
+        let pinger = &mut watchers[number % 20];
+        harness.send(pinger, OpCode::PING, &crate::support::Raw(vec![]));
         match (request(step), step) {
-            (Some((who, op, request)), _) => {
-                harness.send(&mut clients[who], op, &request);
+            (Some((client_index, op, request)), _) => {
+                harness.send(&mut clients[client_index], op, &request);
             }
-            (None, Step::Close(who)) => {
+            (None, Step::Close(client_index)) => {
                 harness.send(
-                    &mut clients[*who],
+                    &mut clients[*client_index],
                     OpCode::CLOSE_SESSION,
                     &crate::support::Raw(vec![]),
                 );
-                force(&mut harness, Pace::ForcesAll);
+                advance_fsync(&mut harness, FsyncProgress::All);
                 harness.commit();
-                seen[*who].extend(harness.received(&mut clients[*who]));
-                clients[*who] = harness.connect();
+                received[*client_index].extend(harness.received(&mut clients[*client_index]));
+                clients[*client_index] = harness.connect();
             }
             (None, _) => {}
         }
-        force(&mut harness, *pace);
+        advance_fsync(&mut harness, *progress);
     }
-    force(&mut harness, Pace::ForcesAll);
+    advance_fsync(&mut harness, FsyncProgress::All);
     harness.commit();
-    let mut seen = Vec::from(seen);
-    for (seen, client) in seen.iter_mut().zip(&mut clients) {
-        seen.extend(harness.received(client));
+    let mut received = Vec::from(received);
+    for (received, client) in received.iter_mut().zip(&mut clients) {
+        received.extend(harness.received(client));
     }
-    seen.extend(
+    received.extend(
         watchers
             .iter_mut()
             .map(|client| events(harness.received(client))),
     );
-    (harness, seen)
+    (harness, received)
 }
 
 /// The events in what a client received. Each comes before any reply that shows its change.
 fn events(received: Vec<Received>) -> Vec<Received> {
-    let mut shown = Zxid(0);
+    let mut last_reply_zxid = Zxid(0);
     received
         .into_iter()
         .filter(|received| match received {
             Received::Event(_, path, zxid) => {
-                assert!(*zxid > shown, "{path} at {zxid} after a reply at {shown}");
+                assert!(
+                    *zxid > last_reply_zxid,
+                    "{path} at {zxid} after a reply at {last_reply_zxid}"
+                );
                 true
             }
             Received::Reply(header, _) => {
-                shown = header.zxid;
+                last_reply_zxid = header.zxid;
                 false
             }
         })
         .collect()
 }
 
-fn how_late_and_how_slow_does_not_matter(
-    steps: &[(Step, Pace)],
-    piece: Work,
+fn assert_timing_independent(
+    steps: &[(Step, FsyncProgress)],
+    limit: Work,
 ) -> Result<(), TestCaseError> {
-    let at_once: Vec<_> = steps
+    let synchronous_steps: Vec<_> = steps
         .iter()
-        .map(|(step, _)| (step.clone(), Pace::ForcesAll))
+        .map(|(step, _)| (step.clone(), FsyncProgress::All))
         .collect();
-    let (late, told_late) = paced(steps, piece);
-    let (prompt, told_promptly) = paced(&at_once, Budget::DEFAULT_LIMIT);
-    prop_assert_eq!(&late.log, &prompt.log);
-    prop_assert_eq!(told_late, told_promptly);
-    prop_assert_eq!(image(late.engine.tree()), image(prompt.engine.tree()));
+    let (slow, slow_received) = run_pipelined(steps, limit);
+    let (fast, fast_received) = run_pipelined(&synchronous_steps, Budget::DEFAULT_LIMIT);
+    prop_assert_eq!(&slow.log, &fast.log);
+    prop_assert_eq!(slow_received, fast_received);
+    prop_assert_eq!(dump_tree(slow.engine.tree()), dump_tree(fast.engine.tree()));
     let mut replayed = Database::empty(true);
-    for append in &late.log {
+    for append in &slow.log {
         let (header, txn, digest) = decode_txn(&append.payload).unwrap();
         replayed.replay(&header, &txn, digest);
     }
-    prop_assert_eq!(image(&replayed.tree), image(late.engine.tree()));
-    prop_assert_eq!(replayed.tree.digest(), late.engine.tree().digest());
-    prop_assert_eq!(replayed.tree.data_size(), late.engine.tree().data_size());
-    prop_assert_eq!(replayed.tree.last_zxid(), late.engine.tree().last_zxid());
+    prop_assert_eq!(dump_tree(&replayed.tree), dump_tree(slow.engine.tree()));
+    prop_assert_eq!(replayed.tree.digest(), slow.engine.tree().digest());
+    prop_assert_eq!(replayed.tree.data_size(), slow.engine.tree().data_size());
+    prop_assert_eq!(replayed.tree.last_zxid(), slow.engine.tree().last_zxid());
     Ok(())
 }
 
@@ -347,23 +362,23 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: testkit::scaled(40, 200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_fuzzy_snapshot_and_the_log_lead_to_the_tree_that_served(steps in prop::collection::vec(step(), 1..50)) {
+    fn fuzzy_snapshot_and_log_recover_live_tree(steps in prop::collection::vec(step(), 1..50)) {
         run(&steps)?;
     }
 
     #[test]
-    fn answers_events_and_log_do_not_depend_on_how_fast_the_log_and_the_engine_are(
-        steps in prop::collection::vec((step(), pace()), 1..80),
+    fn replies_events_and_log_are_independent_of_fsync_and_engine_speed(
+        steps in prop::collection::vec((step(), fsync_progress()), 1..80),
         items in prop_oneof![Just(1), 2..100_u64],
     ) {
-        how_late_and_how_slow_does_not_matter(&steps, Work { items, ..Budget::DEFAULT_LIMIT })?;
+        assert_timing_independent(&steps, Work { items, ..Budget::DEFAULT_LIMIT })?;
     }
 }
 
 /// A node that was deleted and made again, with a child by the time the walk meets it: the log's word on the first one must
 /// not reach the second.
 #[test]
-fn a_transaction_does_not_touch_a_later_node_of_its_path() {
+fn replayed_transaction_does_not_affect_recreated_node() {
     let steps = [
         Step::Create(0, 0, 0),
         Step::SetData(0, 1),

@@ -17,7 +17,7 @@ use zk_server_lite::time::Time;
 use zk_zab::{Member, QuorumConfig, Ticket, Timeouts, Write};
 
 /// Wall clock at the start of every test.
-pub(crate) const WALL: i64 = 1_700_000_000_000;
+pub(crate) const START_WALL_MS: i64 = 1_700_000_000_000;
 
 /// An engine whose log is a vector.
 pub(crate) struct Harness {
@@ -25,10 +25,10 @@ pub(crate) struct Harness {
     pub(crate) now_ms: u64,
     pub(crate) log: Vec<Append>,
     /// What a member wants from others.
-    pub(crate) orders: Vec<Command>,
-    next: u64,
+    pub(crate) commands: Vec<Command>,
+    last_conn_id: u64,
     /// Frames that the engine has not taken yet.
-    waiting: BTreeMap<ConnId, VecDeque<Bytes>>,
+    pending_frames: BTreeMap<ConnId, VecDeque<Bytes>>,
 }
 
 /// What a connection received.
@@ -64,11 +64,11 @@ pub(crate) fn config() -> EngineConfig {
 impl Harness {
     pub(crate) fn new(config: EngineConfig) -> Self {
         let database = Database::empty(config.extended_types);
-        Self::with(config, database)
+        Self::with_database(config, database)
     }
 
-    pub(crate) fn with(config: EngineConfig, database: Database) -> Self {
-        Self::of(Engine::new(config, database, Time::default()))
+    pub(crate) fn with_database(config: EngineConfig, database: Database) -> Self {
+        Self::from_engine(Engine::new(config, database, Time::default()))
     }
 
     /// The only member of an ensemble, which leads.
@@ -81,7 +81,7 @@ impl Harness {
 
     /// A member of an ensemble in which the first has the only vote.
     pub(crate) fn member(config: EngineConfig, id: ServerId) -> Self {
-        let limits = Timeouts {
+        let timeouts = Timeouts {
             tick_time: config.tick,
             init_limit: 10,
             sync_limit: 5,
@@ -91,11 +91,11 @@ impl Harness {
             id,
             QuorumConfig::majority([ServerId(1)]),
             Bytes::from_static(b"version=0"),
-            limits,
+            timeouts,
             zk_zab::RecoveredState::default(),
         );
         let database = Database::empty(config.extended_types);
-        Self::of(Engine::join_quorum(
+        Self::from_engine(Engine::join_quorum(
             config,
             database,
             member,
@@ -103,14 +103,14 @@ impl Harness {
         ))
     }
 
-    fn of(engine: Engine) -> Self {
+    fn from_engine(engine: Engine) -> Self {
         Self {
             engine,
             now_ms: 0,
             log: Vec::new(),
-            orders: Vec::new(),
-            next: 0,
-            waiting: BTreeMap::new(),
+            commands: Vec::new(),
+            last_conn_id: 0,
+            pending_frames: BTreeMap::new(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Harness {
     }
 
     pub(crate) fn wall(&self) -> i64 {
-        WALL + self.now_ms as i64
+        START_WALL_MS + self.now_ms as i64
     }
 
     pub(crate) fn advance(&mut self, ms: u64) {
@@ -131,26 +131,26 @@ impl Harness {
     /// The log forces all it is given, until nothing follows from that.
     pub(crate) fn commit(&mut self) {
         loop {
-            self.force();
-            if let Some(last) = self.write() {
+            self.fsync();
+            if let Some(last) = self.take_writes() {
                 let (now, wall) = (self.now(), self.wall());
                 self.engine
                     .on_peer_event(PeerEvent::Persisted(last), now, wall);
             } else if self.engine.has_pending() {
                 self.engine.run_pending(self.now(), self.wall());
-            } else if !self.offer() {
+            } else if !self.offer_frames() {
                 return;
             }
         }
     }
 
     /// Takes what a member wants to have on disk. What is not told to be there is on its way.
-    pub(crate) fn write(&mut self) -> Option<Ticket> {
-        let (mut orders, mut last) = (Vec::new(), None);
-        self.engine.take_commands(&mut orders);
-        for order in orders {
-            let Command::Write(ticket, write) = order else {
-                self.orders.push(order);
+    pub(crate) fn take_writes(&mut self) -> Option<Ticket> {
+        let (mut commands, mut last) = (Vec::new(), None);
+        self.engine.take_commands(&mut commands);
+        for command in commands {
+            let Command::Write(ticket, write) = command else {
+                self.commands.push(command);
                 continue;
             };
             last = Some(ticket);
@@ -165,7 +165,7 @@ impl Harness {
     }
 
     /// The log forces all it was given.
-    pub(crate) fn force(&mut self) {
+    pub(crate) fn fsync(&mut self) {
         let mut appends = Vec::new();
         self.engine.take_appends(&mut appends);
         if let Some(last) = appends.last() {
@@ -176,8 +176,8 @@ impl Harness {
     }
 
     pub(crate) fn attach(&mut self) -> Client {
-        self.next += 1;
-        let conn = ConnId(self.next);
+        self.last_conn_id += 1;
+        let conn = ConnId(self.last_conn_id);
         self.engine.attach(conn, [127, 0, 0, 1].into(), self.now());
         Client {
             conn,
@@ -190,10 +190,10 @@ impl Harness {
     }
 
     pub(crate) fn connect(&mut self) -> Client {
-        self.connect_for(5000)
+        self.connect_with_timeout(5000)
     }
 
-    pub(crate) fn connect_for(&mut self, timeout: i32) -> Client {
+    pub(crate) fn connect_with_timeout(&mut self, timeout: i32) -> Client {
         let mut client = self.attach();
         let response = self
             .handshake(&mut client, timeout, Zxid(0))
@@ -207,11 +207,11 @@ impl Harness {
         &mut self,
         client: &mut Client,
         timeout: i32,
-        seen: Zxid,
+        last_zxid: Zxid,
     ) -> Option<ConnectResponse> {
         let request = ConnectRequest {
             timeout,
-            last_zxid_seen: seen,
+            last_zxid_seen: last_zxid,
             session_id: client.session,
             passwd: client.passwd.clone().into(),
             read_only: Some(false),
@@ -219,7 +219,7 @@ impl Harness {
         };
         let mut out = BytesMut::new();
         request.encode(&mut out);
-        self.frame(client, out.freeze());
+        self.send_frame(client, out.freeze());
         self.commit();
         let frame = self.next_frame(client)?;
         let response =
@@ -231,28 +231,28 @@ impl Harness {
     }
 
     /// Hands a frame over as a driver does: one that the engine does not take waits, with all behind it.
-    pub(crate) fn frame(&mut self, client: &Client, frame: Bytes) {
-        self.waiting
+    pub(crate) fn send_frame(&mut self, client: &Client, frame: Bytes) {
+        self.pending_frames
             .entry(client.conn)
             .or_default()
             .push_back(frame);
-        self.offer();
+        self.offer_frames();
     }
 
     /// Offers what waits again; says whether some of it was taken.
-    pub(crate) fn offer(&mut self) -> bool {
+    pub(crate) fn offer_frames(&mut self) -> bool {
         let (now, wall) = (self.now(), self.wall());
-        let mut taken = false;
-        self.waiting.retain(|conn, frames| {
+        let mut accepted = false;
+        self.pending_frames.retain(|conn, frames| {
             while let Some(frame) = frames.front()
                 && self.engine.handle_frame(*conn, frame, now, wall)
             {
                 frames.pop_front();
-                taken = true;
+                accepted = true;
             }
             !frames.is_empty()
         });
-        taken
+        accepted
     }
 
     /// Sends a request and does not commit it.
@@ -265,7 +265,7 @@ impl Harness {
         }
         .encode(&mut out);
         body.encode(&mut out);
-        self.frame(client, out.freeze());
+        self.send_frame(client, out.freeze());
         Xid(client.xid)
     }
 
@@ -274,7 +274,7 @@ impl Harness {
             && !out.is_empty()
         {
             client.unread.unsplit(out.split());
-            self.offer();
+            self.offer_frames();
         }
         FrameDecoder::new(1 << 24)
             .decode(&mut client.unread)
@@ -339,7 +339,7 @@ impl Harness {
         self.call(client, op, body).1.err
     }
 
-    pub(crate) fn closed(&self, client: &Client) -> Option<CloseReason> {
+    pub(crate) fn close_reason(&self, client: &Client) -> Option<CloseReason> {
         self.engine.close_reason(client.conn)
     }
 }

@@ -26,28 +26,28 @@ fn set_data(path: &'static str) -> Request<'static> {
     })
 }
 
-fn read(path: &'static str) -> Request<'static> {
+fn watched_read(path: &'static str) -> Request<'static> {
     Request::PathWatch(PathWatchRequest {
         path: path.into(),
         watch: true,
     })
 }
 
-fn add(path: &'static str, mode: AddWatchMode) -> Request<'static> {
+fn add_watch(path: &'static str, mode: AddWatchMode) -> Request<'static> {
     Request::AddWatch(AddWatchRequest {
         path: path.into(),
         mode,
     })
 }
 
-fn kind(path: &'static str, watcher_type: WatcherType) -> Request<'static> {
+fn watch_of_type(path: &'static str, watcher_type: WatcherType) -> Request<'static> {
     Request::WatcherType(WatcherTypeRequest {
         path: path.into(),
         watcher_type,
     })
 }
 
-fn ok(harness: &mut Harness, client: &mut Client, op: OpCode, request: &Request<'_>) {
+fn assert_ok(harness: &mut Harness, client: &mut Client, op: OpCode, request: &Request<'_>) {
     assert_eq!(
         harness.code(client, op, request),
         ErrorCode::OK,
@@ -71,7 +71,7 @@ fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
 type Change = (OpCode, Request<'static>);
 
 /// A registration, whether its node is there before, a change, and the events it fires.
-type Row = (
+type Case = (
     OpCode,
     Request<'static>,
     bool,
@@ -102,26 +102,26 @@ fn acl_changed() -> Change {
 
 /// Whoever waits for a lock hears that it is free before its last holder hears that it has let go, and comes back.
 #[test]
-fn whoever_makes_a_change_is_sent_its_answer_after_others_are_told() {
+fn other_watchers_are_notified_before_writer_gets_reply() {
     let mut harness = Harness::new(config());
     let mut clients = [harness.connect(), harness.connect(), harness.connect()];
-    for maker in 0..clients.len() {
-        ok(
+    for writer in 0..clients.len() {
+        assert_ok(
             &mut harness,
             &mut clients[0],
             OpCode::CREATE,
             &create("/t", "", 0),
         );
         for client in &mut clients {
-            ok(&mut harness, client, OpCode::GET_DATA, &read("/t"));
+            assert_ok(&mut harness, client, OpCode::GET_DATA, &watched_read("/t"));
         }
         harness.engine.take_dirty(&mut Vec::new());
-        harness.send(&mut clients[maker], OpCode::DELETE, &delete("/t"));
+        harness.send(&mut clients[writer], OpCode::DELETE, &delete("/t"));
         harness.commit();
         let mut sent = Vec::new();
         harness.engine.take_dirty(&mut sent);
         assert_eq!(sent.len(), clients.len());
-        assert_eq!(sent.last(), Some(&clients[maker].conn));
+        assert_eq!(sent.last(), Some(&clients[writer].conn));
         for client in &mut clients {
             let event = harness.received(client).remove(0);
             assert!(matches!(event, Received::Event(DELETED, ..)), "{event:?}");
@@ -130,117 +130,177 @@ fn whoever_makes_a_change_is_sent_its_answer_after_others_are_told() {
 }
 
 #[test]
-fn each_change_fires_what_the_table_says() {
+fn each_watch_type_fires_on_expected_changes() {
     let t = |kind| vec![(kind, "/p/t")];
     let p = |kind| vec![(kind, "/p")];
     // Registration, whether the node is there before, change, events.
-    let rows: Vec<Row> = vec![
-        (OpCode::EXISTS, read("/p/t"), false, created(), t(CREATED)),
-        (OpCode::EXISTS, read("/p/t"), true, changed(), t(DATA)),
-        (OpCode::EXISTS, read("/p/t"), true, deleted(), t(DELETED)),
-        (OpCode::EXISTS, read("/p/t"), true, acl_changed(), vec![]),
-        (OpCode::GET_DATA, read("/p/t"), true, changed(), t(DATA)),
-        (OpCode::GET_DATA, read("/p/t"), true, deleted(), t(DELETED)),
-        (OpCode::GET_DATA, read("/p"), false, created(), vec![]),
-        (OpCode::GET_CHILDREN, read("/p/t"), true, changed(), vec![]),
+    let cases: Vec<Case> = vec![
+        (
+            OpCode::EXISTS,
+            watched_read("/p/t"),
+            false,
+            created(),
+            t(CREATED),
+        ),
+        (
+            OpCode::EXISTS,
+            watched_read("/p/t"),
+            true,
+            changed(),
+            t(DATA),
+        ),
+        (
+            OpCode::EXISTS,
+            watched_read("/p/t"),
+            true,
+            deleted(),
+            t(DELETED),
+        ),
+        (
+            OpCode::EXISTS,
+            watched_read("/p/t"),
+            true,
+            acl_changed(),
+            vec![],
+        ),
+        (
+            OpCode::GET_DATA,
+            watched_read("/p/t"),
+            true,
+            changed(),
+            t(DATA),
+        ),
+        (
+            OpCode::GET_DATA,
+            watched_read("/p/t"),
+            true,
+            deleted(),
+            t(DELETED),
+        ),
+        (
+            OpCode::GET_DATA,
+            watched_read("/p"),
+            false,
+            created(),
+            vec![],
+        ),
         (
             OpCode::GET_CHILDREN,
-            read("/p/t"),
+            watched_read("/p/t"),
+            true,
+            changed(),
+            vec![],
+        ),
+        (
+            OpCode::GET_CHILDREN,
+            watched_read("/p/t"),
             true,
             deleted(),
             t(DELETED),
         ),
         (
             OpCode::GET_CHILDREN2,
-            read("/p"),
+            watched_read("/p"),
             false,
             created(),
             p(CHILDREN),
         ),
         (
             OpCode::GET_CHILDREN2,
-            read("/p"),
+            watched_read("/p"),
             true,
             deleted(),
             p(CHILDREN),
         ),
-        (OpCode::GET_CHILDREN, read("/p"), true, changed(), vec![]),
-        (OpCode::GET_CHILDREN, read("/"), true, deleted(), vec![]),
+        (
+            OpCode::GET_CHILDREN,
+            watched_read("/p"),
+            true,
+            changed(),
+            vec![],
+        ),
+        (
+            OpCode::GET_CHILDREN,
+            watched_read("/"),
+            true,
+            deleted(),
+            vec![],
+        ),
         (
             OpCode::ADD_WATCH,
-            add("/p/t", AddWatchMode::PERSISTENT),
+            add_watch("/p/t", AddWatchMode::PERSISTENT),
             false,
             created(),
             t(CREATED),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p/t", AddWatchMode::PERSISTENT),
+            add_watch("/p/t", AddWatchMode::PERSISTENT),
             true,
             deleted(),
             t(DELETED),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p", AddWatchMode::PERSISTENT),
+            add_watch("/p", AddWatchMode::PERSISTENT),
             false,
             created(),
             p(CHILDREN),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p", AddWatchMode::PERSISTENT),
+            add_watch("/p", AddWatchMode::PERSISTENT),
             true,
             changed(),
             vec![],
         ),
         (
             OpCode::ADD_WATCH,
-            add("/", AddWatchMode::PERSISTENT),
+            add_watch("/", AddWatchMode::PERSISTENT),
             true,
             deleted(),
             vec![],
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p", AddWatchMode::PERSISTENT_RECURSIVE),
+            add_watch("/p", AddWatchMode::PERSISTENT_RECURSIVE),
             false,
             created(),
             t(CREATED),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/", AddWatchMode::PERSISTENT_RECURSIVE),
+            add_watch("/", AddWatchMode::PERSISTENT_RECURSIVE),
             true,
             changed(),
             t(DATA),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p/t", AddWatchMode::PERSISTENT_RECURSIVE),
+            add_watch("/p/t", AddWatchMode::PERSISTENT_RECURSIVE),
             true,
             deleted(),
             t(DELETED),
         ),
         (
             OpCode::ADD_WATCH,
-            add("/p/tt", AddWatchMode::PERSISTENT_RECURSIVE),
+            add_watch("/p/tt", AddWatchMode::PERSISTENT_RECURSIVE),
             true,
             deleted(),
             vec![],
         ),
     ];
-    for (op, registration, there, (change, request), expected) in rows {
+    for (op, registration, exists, (change, request), expected) in cases {
         let mut harness = Harness::new(config());
         let (mut watcher, mut writer) = (harness.connect(), harness.connect());
-        ok(
+        assert_ok(
             &mut harness,
             &mut writer,
             OpCode::CREATE,
             &create("/p", "", 0),
         );
-        if there {
-            ok(
+        if exists {
+            assert_ok(
                 &mut harness,
                 &mut writer,
                 OpCode::CREATE,
@@ -249,28 +309,31 @@ fn each_change_fires_what_the_table_says() {
         }
         let code = harness.code(&mut watcher, op, &registration);
         assert!(matches!(code, ErrorCode::OK | ErrorCode::NO_NODE));
-        ok(&mut harness, &mut writer, change, &request);
+        assert_ok(&mut harness, &mut writer, change, &request);
         let zxid = harness.engine.tree().last_zxid();
-        let got = harness.received(&mut watcher);
+        let actual = harness.received(&mut watcher);
         let expected: Vec<_> = expected
             .into_iter()
             .map(|(kind, path)| Received::Event(kind, path.to_owned(), zxid))
             .collect();
-        assert_eq!(got, expected, "{op:?} {registration:?}, then {request:?}");
+        assert_eq!(
+            actual, expected,
+            "{op:?} {registration:?}, then {request:?}"
+        );
     }
 }
 
 #[test]
-fn a_registration_repeated_fires_once_and_a_read_that_fails_leaves_none() {
+fn duplicate_watch_fires_once_and_failed_read_sets_no_watch() {
     let mut harness = Harness::new(config());
     let (mut watcher, mut writer) = (harness.connect(), harness.connect());
     for op in [OpCode::GET_DATA, OpCode::GET_CHILDREN] {
         assert_eq!(
-            harness.code(&mut watcher, op, &read("/a")),
+            harness.code(&mut watcher, op, &watched_read("/a")),
             ErrorCode::NO_NODE
         );
     }
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
@@ -278,10 +341,10 @@ fn a_registration_repeated_fires_once_and_a_read_that_fails_leaves_none() {
     );
     assert_eq!(events(&mut harness, &mut watcher), []);
     for op in [OpCode::EXISTS, OpCode::GET_DATA, OpCode::EXISTS] {
-        ok(&mut harness, &mut watcher, op, &read("/a"));
+        assert_ok(&mut harness, &mut watcher, op, &watched_read("/a"));
     }
     for _ in 0..2 {
-        ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/a"));
+        assert_ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/a"));
     }
     assert_eq!(
         events(&mut harness, &mut watcher),
@@ -294,31 +357,31 @@ fn a_registration_repeated_fires_once_and_a_read_that_fails_leaves_none() {
             watch: true,
         })],
     });
-    ok(&mut harness, &mut watcher, OpCode::MULTI_READ, &multi);
-    ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/a"));
+    assert_ok(&mut harness, &mut watcher, OpCode::MULTI_READ, &multi);
+    assert_ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/a"));
     assert_eq!(events(&mut harness, &mut watcher), []);
 }
 
 #[test]
-fn all_modes_stand_side_by_side_and_a_multi_tells_its_steps_in_order() {
+fn watch_modes_coexist_and_multi_fires_events_in_order() {
     let mut harness = Harness::new(config());
     let (mut watcher, mut writer) = (harness.connect(), harness.connect());
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
         &create("/p", "", 0),
     );
     for mode in [AddWatchMode::PERSISTENT, AddWatchMode::PERSISTENT_RECURSIVE] {
-        ok(
+        assert_ok(
             &mut harness,
             &mut watcher,
             OpCode::ADD_WATCH,
-            &add("/p", mode),
+            &add_watch("/p", mode),
         );
     }
     for op in [OpCode::GET_DATA, OpCode::GET_CHILDREN] {
-        ok(&mut harness, &mut watcher, op, &read("/p"));
+        assert_ok(&mut harness, &mut watcher, op, &watched_read("/p"));
     }
     let multi = Request::Multi(MultiRequest {
         ops: vec![
@@ -339,7 +402,7 @@ fn all_modes_stand_side_by_side_and_a_multi_tells_its_steps_in_order() {
             }),
         ],
     });
-    ok(&mut harness, &mut writer, OpCode::MULTI, &multi);
+    assert_ok(&mut harness, &mut writer, OpCode::MULTI, &multi);
     let event = |kind, path: &str| (kind, path.to_owned());
     assert_eq!(
         events(&mut harness, &mut watcher),
@@ -353,16 +416,16 @@ fn all_modes_stand_side_by_side_and_a_multi_tells_its_steps_in_order() {
     );
     // The standard watch on the data is still there, beside the others; one event answers all.
     for _ in 0..2 {
-        ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/p"));
+        assert_ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/p"));
     }
     assert_eq!(
         events(&mut harness, &mut watcher),
         [event(DATA, "/p"), event(DATA, "/p")]
     );
-    ok(&mut harness, &mut writer, OpCode::DELETE, &delete("/p"));
+    assert_ok(&mut harness, &mut writer, OpCode::DELETE, &delete("/p"));
     // Data and child table both know of the end, and the connection is told once.
     assert_eq!(events(&mut harness, &mut watcher), [event(DELETED, "/p")]);
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
@@ -372,7 +435,7 @@ fn all_modes_stand_side_by_side_and_a_multi_tells_its_steps_in_order() {
 }
 
 #[test]
-fn fs_m8_who_may_not_read_is_not_told() {
+fn fs_m8_watcher_without_read_permission_is_not_notified() {
     let mut harness = Harness::new(config());
     let (mut watcher, mut writer) = (harness.connect(), harness.connect());
     let auth = Request::Auth(AuthPacket {
@@ -380,7 +443,7 @@ fn fs_m8_who_may_not_read_is_not_told() {
         scheme: "digest".into(),
         auth: Bytes::from_static(b"bob:pw").into(),
     });
-    ok(&mut harness, &mut writer, OpCode::AUTH, &auth);
+    assert_ok(&mut harness, &mut writer, OpCode::AUTH, &auth);
     let locked = Request::Create(CreateRequest {
         path: "/secret".into(),
         data: None,
@@ -392,28 +455,28 @@ fn fs_m8_who_may_not_read_is_not_told() {
     });
     for mode in [AddWatchMode::PERSISTENT, AddWatchMode::PERSISTENT_RECURSIVE] {
         for path in ["/", "/secret"] {
-            ok(
+            assert_ok(
                 &mut harness,
                 &mut watcher,
                 OpCode::ADD_WATCH,
-                &add(path, mode),
+                &add_watch(path, mode),
             );
         }
     }
-    ok(&mut harness, &mut writer, OpCode::CREATE, &locked);
+    assert_ok(&mut harness, &mut writer, OpCode::CREATE, &locked);
     // The root may be read by everyone.
     assert_eq!(
         events(&mut harness, &mut watcher),
         [(CHILDREN, "/".to_owned())]
     );
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::SET_DATA,
         &set_data("/secret"),
     );
     assert_eq!(events(&mut harness, &mut watcher), []);
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
@@ -424,13 +487,13 @@ fn fs_m8_who_may_not_read_is_not_told() {
         [(CREATED, "/secret/open".to_owned())],
         "the child says of itself who may know"
     );
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::DELETE,
         &delete("/secret/open"),
     );
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::DELETE,
@@ -446,12 +509,12 @@ fn fs_m8_who_may_not_read_is_not_told() {
 }
 
 #[test]
-fn set_watches_tells_what_was_missed() {
+fn set_watches_fires_missed_events_and_restores_other_watches() {
     // Node state against the zxid seen: gone, unchanged since, changed since.
     let mut harness = Harness::new(config());
     let mut writer = harness.connect();
     for path in ["/old", "/new", "/gone"] {
-        ok(
+        assert_ok(
             &mut harness,
             &mut writer,
             OpCode::CREATE,
@@ -459,24 +522,24 @@ fn set_watches_tells_what_was_missed() {
         );
     }
     let seen = harness.engine.tree().last_zxid();
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::SET_DATA,
         &set_data("/new"),
     );
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
         &create("/new/c", "", 0),
     );
-    ok(&mut harness, &mut writer, OpCode::DELETE, &delete("/gone"));
+    assert_ok(&mut harness, &mut writer, OpCode::DELETE, &delete("/gone"));
     let all = || Some(vec!["/gone".into(), "/old".into(), "/new".into()]);
     let event = |kind, path: &str| (kind, path.to_owned());
     type List = Option<Vec<Ustring<'static>>>;
-    let lists = |at: usize| -> Request<'static> {
-        let pick = |n: usize| -> List { if n == at { all() } else { None } };
+    let set_watches = |index: usize| -> Request<'static> {
+        let pick = |n: usize| -> List { if n == index { all() } else { None } };
         Request::SetWatches2(SetWatches2 {
             relative_zxid: seen,
             data_watches: pick(0),
@@ -486,7 +549,7 @@ fn set_watches_tells_what_was_missed() {
             persistent_recursive_watches: pick(4),
         })
     };
-    let now = [
+    let immediate = [
         vec![event(DELETED, "/gone"), event(DATA, "/new")],
         vec![event(CREATED, "/old"), event(CREATED, "/new")],
         vec![event(DELETED, "/gone"), event(CHILDREN, "/new")],
@@ -512,10 +575,10 @@ fn set_watches_tells_what_was_missed() {
         ],
     ];
     let mut watchers: Vec<Client> = (0..5).map(|_| harness.connect()).collect();
-    for (at, watcher) in watchers.iter_mut().enumerate() {
-        let (events, header, _) = harness.call(watcher, OpCode::SET_WATCHES2, &lists(at));
+    for (index, watcher) in watchers.iter_mut().enumerate() {
+        let (events, header, _) = harness.call(watcher, OpCode::SET_WATCHES2, &set_watches(index));
         assert_eq!(header.err, ErrorCode::OK);
-        assert_eq!(events, now[at], "list {at}");
+        assert_eq!(events, immediate[index], "list {index}");
     }
     for (op, request) in [
         (OpCode::CREATE, create("/gone", "", 0)),
@@ -523,20 +586,20 @@ fn set_watches_tells_what_was_missed() {
         (OpCode::DELETE, delete("/old")),
         (OpCode::SET_DATA, set_data("/new")),
     ] {
-        ok(&mut harness, &mut writer, op, &request);
+        assert_ok(&mut harness, &mut writer, op, &request);
     }
-    for (at, watcher) in watchers.iter_mut().enumerate() {
-        let mut expected = later[at].clone();
-        if at == 0 {
+    for (index, watcher) in watchers.iter_mut().enumerate() {
+        let mut expected = later[index].clone();
+        if index == 0 {
             // One shot.
             expected.truncate(1);
         }
-        assert_eq!(events(&mut harness, watcher), expected, "list {at}");
+        assert_eq!(events(&mut harness, watcher), expected, "list {index}");
     }
 }
 
 #[test]
-fn events_made_by_set_watches_carry_no_zxid() {
+fn set_watches_events_have_no_zxid() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let request = Request::SetWatches(SetWatches {
@@ -558,49 +621,57 @@ fn events_made_by_set_watches_carry_no_zxid() {
 #[test]
 fn watches_are_checked_and_removed_by_type() {
     let registrations = [
-        (OpCode::GET_CHILDREN, read("/a"), WatcherType::CHILDREN),
-        (OpCode::EXISTS, read("/a"), WatcherType::DATA),
+        (
+            OpCode::GET_CHILDREN,
+            watched_read("/a"),
+            WatcherType::CHILDREN,
+        ),
+        (OpCode::EXISTS, watched_read("/a"), WatcherType::DATA),
         (
             OpCode::ADD_WATCH,
-            add("/a", AddWatchMode::PERSISTENT),
+            add_watch("/a", AddWatchMode::PERSISTENT),
             WatcherType::PERSISTENT,
         ),
         (
             OpCode::ADD_WATCH,
-            add("/a", AddWatchMode::PERSISTENT_RECURSIVE),
+            add_watch("/a", AddWatchMode::PERSISTENT_RECURSIVE),
             WatcherType::PERSISTENT_RECURSIVE,
         ),
     ];
-    for (op, registration, own) in registrations {
-        for asked in (0..=6).map(WatcherType) {
+    for (op, registration, registered) in registrations {
+        for requested in (0..=6).map(WatcherType) {
             let mut harness = Harness::new(config());
             let mut client = harness.connect();
-            ok(
+            assert_ok(
                 &mut harness,
                 &mut client,
                 OpCode::CREATE,
                 &create("/a", "", 0),
             );
-            ok(&mut harness, &mut client, op, &registration);
-            let expected = match asked.0 {
-                1..=5 if asked == own || asked == WatcherType::ANY => ErrorCode::OK,
+            assert_ok(&mut harness, &mut client, op, &registration);
+            let expected = match requested.0 {
+                1..=5 if requested == registered || requested == WatcherType::ANY => ErrorCode::OK,
                 1..=5 => ErrorCode::NO_WATCHER,
                 _ => ErrorCode::MARSHALLING_ERROR,
             };
             for path in ["/a/b", "/"] {
-                let code = harness.code(&mut client, OpCode::CHECK_WATCHES, &kind(path, asked));
+                let code = harness.code(
+                    &mut client,
+                    OpCode::CHECK_WATCHES,
+                    &watch_of_type(path, requested),
+                );
                 assert_ne!(code, ErrorCode::OK);
             }
             for op in [OpCode::CHECK_WATCHES, OpCode::REMOVE_WATCHES] {
-                let code = harness.code(&mut client, op, &kind("/a", asked));
-                assert_eq!(code, expected, "{own:?} asked for as {asked:?}");
+                let code = harness.code(&mut client, op, &watch_of_type("/a", requested));
+                assert_eq!(code, expected, "{registered:?} asked for as {requested:?}");
             }
-            let left = harness.code(
+            let remaining = harness.code(
                 &mut client,
                 OpCode::CHECK_WATCHES,
-                &kind("/a", WatcherType::ANY),
+                &watch_of_type("/a", WatcherType::ANY),
             );
-            assert_eq!(left == ErrorCode::OK, expected != ErrorCode::OK);
+            assert_eq!(remaining == ErrorCode::OK, expected != ErrorCode::OK);
             let (events, _, _) = harness.call(&mut client, OpCode::DELETE, &delete("/a"));
             assert_eq!(events.is_empty(), expected == ErrorCode::OK);
         }
@@ -608,45 +679,45 @@ fn watches_are_checked_and_removed_by_type() {
 }
 
 #[test]
-fn watches_die_with_their_connection() {
+fn watches_are_removed_when_connection_closes() {
     let mut harness = Harness::new(config());
     let (mut watcher, mut writer) = (harness.connect(), harness.connect());
-    ok(
+    assert_ok(
         &mut harness,
         &mut watcher,
         OpCode::ADD_WATCH,
-        &add("/", AddWatchMode::PERSISTENT_RECURSIVE),
+        &add_watch("/", AddWatchMode::PERSISTENT_RECURSIVE),
     );
     assert_eq!(harness.engine.watch_count(), 1);
     harness.engine.detach(watcher.conn);
     harness.commit();
     assert_eq!(harness.engine.watch_count(), 0);
-    let mut again = harness.attach();
-    (again.session, again.passwd) = (watcher.session, watcher.passwd.clone());
+    let mut reconnected = harness.attach();
+    (reconnected.session, reconnected.passwd) = (watcher.session, watcher.passwd.clone());
     assert!(
         harness
-            .handshake(&mut again, 5000, Zxid(0))
+            .handshake(&mut reconnected, 5000, Zxid(0))
             .unwrap()
             .timeout
             > 0
     );
-    ok(
+    assert_ok(
         &mut harness,
         &mut writer,
         OpCode::CREATE,
         &create("/a", "", 0),
     );
-    assert_eq!(events(&mut harness, &mut again), []);
+    assert_eq!(events(&mut harness, &mut reconnected), []);
 }
 
 #[test]
-fn add_watch_answers_with_a_code_of_its_own_and_refuses_unknown_modes() {
+fn add_watch_replies_with_code_in_body_and_rejects_unknown_modes() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let (_, header, body) = harness.call(
         &mut client,
         OpCode::ADD_WATCH,
-        &add("not a path", AddWatchMode::PERSISTENT),
+        &add_watch("not a path", AddWatchMode::PERSISTENT),
     );
     assert_eq!((header.err, &body[..]), (ErrorCode::OK, &[0; 4][..]));
     for mode in [-1, 2] {
@@ -654,7 +725,7 @@ fn add_watch_answers_with_a_code_of_its_own_and_refuses_unknown_modes() {
             harness.code(
                 &mut client,
                 OpCode::ADD_WATCH,
-                &add("/a", AddWatchMode(mode))
+                &add_watch("/a", AddWatchMode(mode))
             ),
             ErrorCode::MARSHALLING_ERROR
         );
@@ -668,15 +739,20 @@ fn add_watch_answers_with_a_code_of_its_own_and_refuses_unknown_modes() {
 
 /// The root has two names inside, and one outside.
 #[test]
-fn a_change_of_the_root_is_told_under_its_name() {
+fn root_event_has_slash_as_path() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
-    ok(&mut harness, &mut client, OpCode::GET_DATA, &read("/"));
+    assert_ok(
+        &mut harness,
+        &mut client,
+        OpCode::GET_DATA,
+        &watched_read("/"),
+    );
     // A child on its way gives the root a record as a parent.
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
     harness.send(&mut client, OpCode::SET_DATA, &set_data("/"));
     harness.commit();
-    let told: Vec<_> = harness
+    let notified: Vec<_> = harness
         .received(&mut client)
         .into_iter()
         .filter_map(|received| match received {
@@ -687,5 +763,5 @@ fn a_change_of_the_root_is_told_under_its_name() {
             }
         })
         .collect();
-    assert_eq!(told, [(DATA, "/".to_owned())]);
+    assert_eq!(notified, [(DATA, "/".to_owned())]);
 }

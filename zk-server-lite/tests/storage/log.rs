@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::support::{
-    create, initial, load_sample, recover_model, recover_with, write_snapshot, write_snapshot_to,
+    create, initial_model, load_sample, recover_model, recover_with, write_snapshot,
+    write_snapshot_to,
 };
 use testkit::wait::wait_until;
 use zk_proto::{SessionId, Zxid};
@@ -17,14 +18,14 @@ use zk_server_lite::storage::{
 const SNAP: &str = "/snap";
 const LOG: &str = "/log";
 
-fn empty() -> MemoryDisk {
+fn empty_disk() -> MemoryDisk {
     let disk = MemoryDisk::new();
     disk.create_dir(Path::new(SNAP)).unwrap();
     disk.create_dir(Path::new(LOG)).unwrap();
     disk
 }
 
-fn log_of(disk: &MemoryDisk, preallocate: u64) -> TxnLog {
+fn open_log(disk: &MemoryDisk, preallocate: u64) -> TxnLog {
     let options = LogOptions {
         preallocate,
         ..LogOptions::default()
@@ -39,7 +40,7 @@ fn append(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
 }
 
 #[test]
-fn our_log_of_javas_transactions_is_javas_log_byte_for_byte() {
+fn rewritten_java_log_is_byte_identical() {
     let sample = load_sample("standalone-plain/version-2", "standalone-plain/version-2");
     let path = Path::new("/log/log.1");
     let mut reader = LogReader::open(&sample, path).unwrap();
@@ -47,8 +48,8 @@ fn our_log_of_javas_transactions_is_javas_log_byte_for_byte() {
     while let Some(entry) = reader.next_entry().unwrap() {
         entries.push(entry);
     }
-    let disk = empty();
-    let mut log = log_of(&disk, 0);
+    let disk = empty_disk();
+    let mut log = open_log(&disk, 0);
     log.append(entries.iter().map(|entry| (entry.zxid, &entry.payload[..])))
         .unwrap();
     log.fsync().unwrap();
@@ -58,12 +59,12 @@ fn our_log_of_javas_transactions_is_javas_log_byte_for_byte() {
 }
 
 #[test]
-fn our_snapshot_of_javas_tree_has_javas_seals() {
+fn snapshot_of_java_tree_round_trips_and_matches_java_length() {
     let sample = load_sample("standalone-plain/version-2", "standalone-plain/version-2");
     let (_, model) = recover_model(&sample).unwrap();
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         for digest in [true, false] {
-            let disk = empty();
+            let disk = empty_disk();
             write_snapshot(
                 &disk,
                 Path::new(SNAP),
@@ -81,7 +82,7 @@ fn our_snapshot_of_javas_tree_has_javas_seals() {
         }
     }
     // Same sessions, lists and nodes in another order: same length as Java's file.
-    let disk = empty();
+    let disk = empty_disk();
     let path = write_snapshot(
         &disk,
         Path::new(SNAP),
@@ -96,9 +97,9 @@ fn our_snapshot_of_javas_tree_has_javas_seals() {
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_one_of_the_same_transaction_that_is_packed_otherwise() {
-    let disk = empty();
-    let mut model = initial();
+fn snapshot_replaces_same_zxid_snapshot_with_other_compression() {
+    let disk = empty_disk();
+    let mut model = initial_model();
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         model
             .sessions
@@ -112,9 +113,9 @@ fn a_snapshot_takes_the_place_of_one_of_the_same_transaction_that_is_packed_othe
 }
 
 #[test]
-fn fs_d7_after_a_failed_force_nothing_is_acknowledged_any_more() {
-    let disk = empty();
-    let mut log = log_of(&disk, 0);
+fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
+    let disk = empty_disk();
+    let mut log = open_log(&disk, 0);
     append(&mut log, 1).unwrap();
     disk.fail_sync_after(0);
     assert!(matches!(
@@ -143,7 +144,7 @@ fn fs_d7_after_a_failed_force_nothing_is_acknowledged_any_more() {
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
@@ -152,18 +153,18 @@ fn fs_d7_after_a_failed_force_nothing_is_acknowledged_any_more() {
 }
 
 #[test]
-fn fs_d8_a_full_disk_stops_the_log_but_not_what_was_acknowledged() {
-    let disk = empty();
+fn fs_d8_full_disk_fails_log_and_keeps_acknowledged_writes() {
+    let disk = empty_disk();
     write_snapshot(
         &disk,
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
-    let mut log = log_of(&disk, 0);
+    let mut log = open_log(&disk, 0);
     append(&mut log, 1).unwrap();
     let used: usize = ["/log/log.1", "/snap/snapshot.0"]
         .iter()
@@ -216,18 +217,18 @@ fn fs_d8_a_full_disk_stops_the_log_but_not_what_was_acknowledged() {
 }
 
 #[test]
-fn a_full_zero_filled_segment_is_followed_by_the_next_without_growing() {
-    let disk = empty();
+fn full_preallocated_segment_rolls_instead_of_growing() {
+    let disk = empty_disk();
     write_snapshot(
         &disk,
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
-    let mut log = log_of(&disk, 4096);
+    let mut log = open_log(&disk, 4096);
     let mut zxid = 0;
     while disk
         .list(Path::new(LOG))
@@ -246,15 +247,18 @@ fn a_full_zero_filled_segment_is_followed_by_the_next_without_growing() {
         assert!(size <= 4096, "{name} grew to {size}");
     }
     drop(log);
-    let left = disk.list(Path::new(LOG)).unwrap();
-    assert!(left.iter().all(|name| name.starts_with("log.")), "{left:?}");
+    let remaining = disk.list(Path::new(LOG)).unwrap();
+    assert!(
+        remaining.iter().all(|name| name.starts_with("log.")),
+        "{remaining:?}"
+    );
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(zxid));
 }
 
 #[test]
-fn a_group_costs_one_write_and_one_force() {
-    let disk = empty();
-    let mut log = log_of(&disk, 0);
+fn group_commit_uses_one_write_and_one_fsync() {
+    let disk = empty_disk();
+    let mut log = open_log(&disk, 0);
     append(&mut log, 1).unwrap();
     let (writes, syncs) = (disk.write_count(), disk.sync_count());
     let group: Vec<_> = (2..66)
@@ -272,8 +276,8 @@ fn a_group_costs_one_write_and_one_force() {
 }
 
 #[test]
-fn without_force_sync_nothing_is_forced() {
-    let disk = empty();
+fn log_never_fsyncs_when_force_sync_is_disabled() {
+    let disk = empty_disk();
     let options = LogOptions {
         force_sync: false,
         size_limit: 1000,
@@ -289,14 +293,14 @@ fn without_force_sync_nothing_is_forced() {
 }
 
 #[test]
-fn fs_d10_a_crash_before_the_first_entry_leaves_no_log() {
-    let disk = empty();
+fn fs_d10_recovery_removes_unfinished_log_and_snapshot_files() {
+    let disk = empty_disk();
     write_snapshot(
         &disk,
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
@@ -310,8 +314,8 @@ fn fs_d10_a_crash_before_the_first_entry_leaves_no_log() {
 }
 
 #[test]
-fn an_empty_directory_is_new_only_if_that_is_intended() {
-    let disk = empty();
+fn empty_directory_is_new_only_with_autocreate_or_initialize_file() {
+    let disk = empty_disk();
     assert_eq!(recover_model(&disk).unwrap().0.history, HistoryOrigin::New);
     let options = RecoverOptions {
         autocreate: false,
@@ -334,18 +338,18 @@ fn an_empty_directory_is_new_only_if_that_is_intended() {
 }
 
 #[test]
-fn fs_d11_purge_keeps_what_the_oldest_kept_snapshot_needs() {
-    let disk = empty();
+fn fs_d11_purge_keeps_logs_needed_by_oldest_retained_snapshot() {
+    let disk = empty_disk();
     write_snapshot(
         &disk,
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
-    let mut log = log_of(&disk, 0);
+    let mut log = open_log(&disk, 0);
     for zxid in 1..=60 {
         append(&mut log, zxid).unwrap();
         if zxid % 10 == 0 {
@@ -386,35 +390,38 @@ fn fs_d11_purge_keeps_what_the_oldest_kept_snapshot_needs() {
 }
 
 #[test]
-fn purge_makes_durable_what_it_keeps_before_it_removes_anything() {
-    let disk = empty();
+fn purge_makes_retained_snapshots_durable_before_deleting() {
+    let disk = empty_disk();
     for zxid in 0..4 {
         write_snapshot(
             &disk,
             Path::new(SNAP),
             Zxid(zxid),
             Compression::None,
-            &initial(),
+            &initial_model(),
             true,
         )
         .unwrap();
     }
     // As if its writer were just about to force the directory.
     let newest = Path::new("/snap/snapshot.3");
-    let unforced = Path::new("/snap/snapshot.4");
-    disk.rename(newest, unforced).unwrap();
+    let unsynced = Path::new("/snap/snapshot.4");
+    disk.rename(newest, unsynced).unwrap();
     let removed = purge(&disk, Path::new(SNAP), Path::new(LOG), 3).unwrap();
     assert_eq!(removed, [Path::new("/snap/snapshot.0")]);
-    let left = disk
+    let remaining = disk
         .crash(CrashMode::LoseAll)
         .list(Path::new(SNAP))
         .unwrap();
-    assert!(left.contains(&"snapshot.4".to_owned()), "{left:?}");
+    assert!(
+        remaining.contains(&"snapshot.4".to_owned()),
+        "{remaining:?}"
+    );
 }
 
 #[test]
-fn epochs_survive_and_are_checked() {
-    let disk = empty();
+fn epoch_files_are_durable_and_validated() {
+    let disk = empty_disk();
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let open = |last| EpochFiles::open(Arc::clone(&shared), Path::new(SNAP), last);
     let mut epochs = open(Zxid::new(2, 7)).unwrap();
@@ -454,7 +461,7 @@ fn epochs_survive_and_are_checked() {
 }
 
 #[test]
-fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
+fn fs_d13_data_dir_locks_keeps_secret_and_rejects_misplaced_files() {
     use std::os::unix::fs::PermissionsExt;
     let root = tempfile::tempdir().unwrap();
     let (data, logs) = (root.path().join("data"), root.path().join("logs"));
@@ -479,7 +486,7 @@ fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
     ));
     let (snap_dir, log_dir) = (dir.snap_dir().to_owned(), dir.log_dir().to_owned());
     drop(dir);
-    let stray = |path: PathBuf| {
+    let assert_misplaced = |path: PathBuf| {
         std::fs::write(&path, b"").unwrap();
         let error = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap_err();
         assert!(
@@ -488,14 +495,14 @@ fn fs_d13_a_real_directory_is_locked_keeps_its_secret_and_refuses_strays() {
         );
         std::fs::remove_file(path).unwrap();
     };
-    stray(snap_dir.join("log.5"));
-    stray(log_dir.join("snapshot.5"));
-    stray(data.join("snapshot.0"));
+    assert_misplaced(snap_dir.join("log.5"));
+    assert_misplaced(log_dir.join("snapshot.5"));
+    assert_misplaced(data.join("snapshot.0"));
     DataDir::open(&RealDisk, &data, Some(&logs)).unwrap();
 }
 
 #[test]
-fn a_real_directory_is_written_and_recovered() {
+fn snapshot_and_log_on_real_disk_are_recovered() {
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(&RealDisk, root.path(), None).unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -504,7 +511,7 @@ fn a_real_directory_is_written_and_recovered() {
         dir.snap_dir(),
         Zxid(0),
         Compression::Snappy,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
-mod damage;
+mod corruption;
 mod log;
-mod members;
+mod member_store;
 mod restart;
 mod samples;
 mod support;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::support::{create, initial, recover_model, write_snapshot};
+use crate::support::{create, initial_model, recover_model, write_snapshot};
 use zk_proto::Zxid;
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Compression, Disk, LogOptions, StorageError, TxnLog, truncate};
@@ -21,14 +21,14 @@ fn new_directory() -> MemoryDisk {
         Path::new(SNAP),
         Zxid(0),
         Compression::None,
-        &initial(),
+        &initial_model(),
         true,
     )
     .unwrap();
     disk
 }
 
-fn log_of(disk: &MemoryDisk, force_sync: bool) -> TxnLog {
+fn open_log(disk: &MemoryDisk, force_sync: bool) -> TxnLog {
     let options = LogOptions {
         preallocate: 0,
         force_sync,
@@ -42,76 +42,76 @@ fn append(log: &mut TxnLog, zxid: i64, data: &[u8]) {
     log.append([(Zxid(zxid), &payload[..])]).unwrap();
 }
 
-fn acknowledge(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
+fn append_and_fsync(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
     append(log, zxid, b"data");
     log.fsync()
 }
 
 /// Every power cut that the disk can have now leaves a history without a hole, up to `last` at least.
-fn survives(disk: &MemoryDisk, last: i64) {
-    let cuts = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
-    for cut in cuts.chain((0..50).map(CrashMode::Tear)) {
+fn assert_survives_power_loss(disk: &MemoryDisk, last: i64) {
+    let modes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
+    for mode in modes.chain((0..50).map(CrashMode::Tear)) {
         let (recovered, model) =
-            recover_model(&disk.crash(cut)).unwrap_or_else(|error| panic!("{cut:?}: {error}"));
-        assert!(recovered.last_zxid >= Zxid(last), "{cut:?}: {recovered:?}");
+            recover_model(&disk.crash(mode)).unwrap_or_else(|error| panic!("{mode:?}: {error}"));
+        assert!(recovered.last_zxid >= Zxid(last), "{mode:?}: {recovered:?}");
         for zxid in 1..=last {
-            assert!(model.nodes.contains_key(&format!("/n{zxid}")), "{cut:?}");
+            assert!(model.nodes.contains_key(&format!("/n{zxid}")), "{mode:?}");
         }
     }
 }
 
 #[test]
-fn fs_d1_entries_that_a_killed_process_left_unforced_are_forced_before_a_log_goes_on_after_them() {
+fn fs_d1_recovery_fsyncs_entries_left_by_killed_process() {
     let disk = new_directory();
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 1).unwrap();
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 1).unwrap();
     append(&mut log, 2, b"data");
     append(&mut log, 3, &vec![7; 3 << 20]);
     drop(log);
     // The machine runs on, so the next start reads what was never forced.
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(3));
-    survives(&disk, 3);
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 4).unwrap();
-    survives(&disk, 4);
+    assert_survives_power_loss(&disk, 3);
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 4).unwrap();
+    assert_survives_power_loss(&disk, 4);
 }
 
 #[test]
-fn fs_d7_what_a_failed_force_covered_is_written_again_before_a_log_goes_on_after_it() {
+fn fs_d7_recovery_rewrites_entries_after_failed_fsync() {
     let disk = new_directory();
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 1).unwrap();
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 1).unwrap();
     disk.fail_sync_after(0);
-    acknowledge(&mut log, 2).unwrap_err();
+    append_and_fsync(&mut log, 2).unwrap_err();
     drop(log);
     // Its pages count as clean now: a force alone would say that all is well and write nothing.
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(2));
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 3).unwrap();
-    survives(&disk, 3);
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 3).unwrap();
+    assert_survives_power_loss(&disk, 3);
 }
 
 #[test]
-fn fs_d7_what_a_failed_cut_has_removed_does_not_come_back_before_the_next_log() {
+fn fs_d7_entries_removed_by_failed_truncate_do_not_reappear() {
     let disk = new_directory();
-    let mut log = log_of(&disk, true);
+    let mut log = open_log(&disk, true);
     for zxid in 1..=3 {
-        acknowledge(&mut log, zxid).unwrap();
+        append_and_fsync(&mut log, zxid).unwrap();
     }
     drop(log);
     disk.fail_sync_after(0);
     truncate(&disk, Path::new(LOG), Zxid(1)).unwrap_err();
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 2).unwrap();
-    survives(&disk, 2);
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 2).unwrap();
+    assert_survives_power_loss(&disk, 2);
 }
 
 #[test]
-fn fs_d7_a_start_whose_own_force_fails_is_refused() {
+fn fs_d7_recovery_fails_when_its_fsync_fails() {
     let disk = new_directory();
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 1).unwrap();
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 1).unwrap();
     append(&mut log, 2, b"data");
     drop(log);
     disk.fail_sync_after(0);
@@ -127,22 +127,22 @@ fn fs_d7_a_start_whose_own_force_fails_is_refused() {
         "{error}"
     );
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(2));
-    survives(&disk, 2);
+    assert_survives_power_loss(&disk, 2);
 }
 
 #[test]
-fn logs_of_forcesync_no_are_forced_by_a_start() {
+fn recovery_fsyncs_logs_written_without_force_sync() {
     let disk = new_directory();
-    let mut log = log_of(&disk, false);
+    let mut log = open_log(&disk, false);
     for zxid in 1..=20 {
-        acknowledge(&mut log, zxid).unwrap();
+        append_and_fsync(&mut log, zxid).unwrap();
         if zxid % 5 == 0 {
             log.roll().unwrap();
         }
     }
     drop(log);
     recover_model(&disk).unwrap();
-    let mut log = log_of(&disk, true);
-    acknowledge(&mut log, 21).unwrap();
-    survives(&disk, 21);
+    let mut log = open_log(&disk, true);
+    append_and_fsync(&mut log, 21).unwrap();
+    assert_survives_power_loss(&disk, 21);
 }

@@ -4,7 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::support::{create, initial, load_sample, recover_model, recover_with, write_snapshot};
+use crate::support::{
+    create, initial_model, load_sample, recover_model, recover_with, write_snapshot,
+};
 use bytes::BytesMut;
 use zk_proto::txn::{Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
@@ -27,13 +29,13 @@ fn open(
     let disk = load_sample(&version_2(sample), &version_2(sample));
     let (recovered, model) =
         recover_model(&disk).unwrap_or_else(|error| panic!("{sample}: {error}"));
-    assert_eq!(model.digests_wrong, [], "{sample}");
+    assert_eq!(model.digest_mismatches, [], "{sample}");
     assert_eq!(recovered.history, HistoryOrigin::Restored);
     (recovered, model)
 }
 
 #[test]
-fn plain_gzip_and_snappy_snapshots_hold_the_same_workload() {
+fn plain_gzip_and_snappy_snapshots_load_same_workload() {
     for sample in ["standalone-plain", "standalone-gz", "standalone-snappy"] {
         let (recovered, model) = open(sample);
         assert_eq!(recovered.snapshot, Some(Zxid(0x13)), "{sample}");
@@ -53,7 +55,7 @@ fn plain_gzip_and_snappy_snapshots_hold_the_same_workload() {
 }
 
 #[test]
-fn replaying_the_whole_log_leads_to_the_same_tree_as_the_snapshot() {
+fn full_log_replay_matches_snapshot() {
     let (_, from_snapshot) = open("standalone-plain");
     let disk = load_sample(
         &version_2("standalone-plain"),
@@ -63,7 +65,7 @@ fn replaying_the_whole_log_leads_to_the_same_tree_as_the_snapshot() {
     let (recovered, replayed) = recover_model(&disk).unwrap();
     assert_eq!(recovered.snapshot, Some(Zxid(0)));
     assert_eq!(recovered.replayed, 0x13);
-    assert_eq!(replayed.digests_wrong, []);
+    assert_eq!(replayed.digest_mismatches, []);
     assert!(
         replayed.digests_checked >= 15,
         "each transaction but the failed ones carries a digest"
@@ -73,7 +75,7 @@ fn replaying_the_whole_log_leads_to_the_same_tree_as_the_snapshot() {
 }
 
 #[test]
-fn fs_d3_torn_ends_are_dropped_as_java_drops_them() {
+fn fs_d3_torn_tail_is_dropped_as_in_java() {
     for sample in ["torn-cut", "torn-zeroed", "no-eor"] {
         let (recovered, _) = open(sample);
         assert_eq!(recovered.last_zxid, Zxid(0x18), "{sample}");
@@ -86,7 +88,7 @@ fn fs_d3_torn_ends_are_dropped_as_java_drops_them() {
 }
 
 #[test]
-fn a_torn_end_is_cut_so_that_the_next_start_finds_nothing() {
+fn torn_tail_is_truncated_only_when_repair_is_enabled() {
     let disk = load_sample(&version_2("no-eor"), &version_2("no-eor"));
     assert_eq!(recover_model(&disk).unwrap().0.warnings.len(), 1);
     let (again, _) = recover_model(&disk).unwrap();
@@ -103,7 +105,7 @@ fn a_torn_end_is_cut_so_that_the_next_start_finds_nothing() {
 }
 
 #[test]
-fn a_flipped_bit_before_whole_entries_is_refused_with_file_and_offset() {
+fn bit_flip_before_valid_entries_fails_with_file_and_offset() {
     let disk = load_sample(&version_2("crc-flip"), &version_2("crc-flip"));
     let error = recover_model(&disk).unwrap_err();
     let StorageError::Corrupt {
@@ -119,11 +121,11 @@ fn a_flipped_bit_before_whole_entries_is_refused_with_file_and_offset() {
 }
 
 #[test]
-fn an_empty_last_log_is_removed() {
+fn empty_last_log_is_removed() {
     let disk = load_sample(&version_2("empty-last-log"), &version_2("empty-last-log"));
     let (recovered, model) = recover_model(&disk).unwrap();
     assert_eq!(recovered.last_zxid, Zxid(0x19));
-    assert_eq!(model.digests_wrong, []);
+    assert_eq!(model.digest_mismatches, []);
     assert!(
         matches!(&recovered.warnings[..], [RecoveryWarning::MissingHeader { file }] if file.ends_with("log.1a"))
     );
@@ -131,7 +133,7 @@ fn an_empty_last_log_is_removed() {
 }
 
 #[test]
-fn a_cut_snapshot_gives_way_to_the_one_before_it_and_the_log() {
+fn truncated_snapshot_falls_back_to_older_snapshot_and_log() {
     let (recovered, model) = open("bad-snapshot");
     assert_eq!(recovered.snapshot, Some(Zxid(0)));
     assert_eq!(recovered.last_zxid, Zxid(0x19));
@@ -144,19 +146,19 @@ fn a_cut_snapshot_gives_way_to_the_one_before_it_and_the_log() {
 }
 
 #[test]
-fn a_snapshot_is_not_replaced_by_an_older_one_across_a_hole() {
+fn fallback_to_older_snapshot_fails_when_log_is_incomplete() {
     let disk = load_sample(&version_2("bad-snapshot"), &version_2("bad-snapshot"));
     Disk::remove(&disk, Path::new("/log/log.14")).unwrap();
-    let whole = disk.content(Path::new("/log/log.1")).unwrap();
+    let log_bytes = disk.content(Path::new("/log/log.1")).unwrap();
     // Without its last transactions the log does not reach the damaged snapshot.
     let mut reader = LogReader::open(&disk, Path::new("/log/log.1")).unwrap();
-    let mut cut = 0;
+    let mut len = 0;
     while let Some(entry) = reader.next_entry().unwrap() {
         if entry.zxid == Zxid(0x12) {
-            cut = usize::try_from(entry.offset).unwrap();
+            len = usize::try_from(entry.offset).unwrap();
         }
     }
-    disk.put(Path::new("/log/log.1"), &whole[..cut]);
+    disk.put(Path::new("/log/log.1"), &log_bytes[..len]);
     let error = recover_model(&disk).unwrap_err();
     assert!(
         matches!(
@@ -172,10 +174,10 @@ fn a_snapshot_is_not_replaced_by_an_older_one_across_a_hole() {
 }
 
 #[test]
-fn all_snapshots_damaged_is_refused() {
+fn recovery_fails_when_all_snapshots_are_corrupt() {
     let disk = load_sample(&version_2("bad-snapshot"), &version_2("bad-snapshot"));
-    let cut = disk.content(Path::new("/snap/snapshot.0")).unwrap();
-    disk.put(Path::new("/snap/snapshot.0"), &cut[..100]);
+    let snapshot = disk.content(Path::new("/snap/snapshot.0")).unwrap();
+    disk.put(Path::new("/snap/snapshot.0"), &snapshot[..100]);
     let error = recover_model(&disk).unwrap_err();
     assert!(
         matches!(error, StorageError::NoValidSnapshot { count: 2, .. }),
@@ -184,7 +186,7 @@ fn all_snapshots_damaged_is_refused() {
 }
 
 #[test]
-fn fs_d6_a_log_without_a_snapshot_needs_the_operators_word() {
+fn fs_d6_log_without_snapshot_requires_trust_empty() {
     let disk = load_sample(
         &version_2("standalone-plain"),
         &version_2("standalone-plain"),
@@ -206,14 +208,14 @@ fn fs_d6_a_log_without_a_snapshot_needs_the_operators_word() {
         (None, Zxid(0x13))
     );
     assert_eq!(
-        model.digests_wrong,
+        model.digest_mismatches,
         [],
         "the initial nodes are those of Java"
     );
 }
 
 #[test]
-fn the_smallest_foreign_directory_opens() {
+fn minimal_foreign_directory_is_recovered() {
     let (recovered, model) = open("foreign-minimal");
     assert_eq!(recovered.last_zxid, Zxid(4));
     assert_eq!(model.nodes["/x"].data, None);
@@ -224,7 +226,7 @@ fn the_smallest_foreign_directory_opens() {
 }
 
 #[test]
-fn every_member_of_an_ensemble_opens_with_its_epochs() {
+fn ensemble_member_directories_recover_with_their_epochs() {
     let expected = [
         ("node1", 0x4_0000_0002, 0x5_0000_0001, 5),
         ("node2", 0x3_0000_0005, 0, 0),
@@ -239,7 +241,7 @@ fn every_member_of_an_ensemble_opens_with_its_epochs() {
         let (recovered, model) =
             recover_model(&disk).unwrap_or_else(|error| panic!("{node}: {error}"));
         assert_eq!(recovered.snapshot, Some(Zxid(snapshot)), "{node}");
-        assert_eq!(model.digests_wrong, [], "{node}");
+        assert_eq!(model.digest_mismatches, [], "{node}");
         assert!(model.digests_checked > 0, "{node}");
         assert!(
             recovered.warnings.is_empty(),
@@ -258,7 +260,7 @@ fn every_member_of_an_ensemble_opens_with_its_epochs() {
 }
 
 #[test]
-fn truncation_leaves_the_bytes_that_java_leaves() {
+fn truncated_log_is_byte_identical_to_java() {
     let disk = load_sample(
         "ensemble/node2/data/version-2",
         "ensemble/node2-before-trunc/version-2",
@@ -284,7 +286,7 @@ fn truncation_leaves_the_bytes_that_java_leaves() {
 
 /// Apache ZooKeeper 3.9 logs a request that does not decode as an error under the zxid of the transaction before it.
 #[test]
-fn a_zxid_may_be_repeated_and_must_not_go_back() {
+fn recovery_accepts_repeated_zxid_but_rejects_decreasing_zxid() {
     let error = |zxid| {
         let header = TxnHeader {
             client_id: SessionId(1),
@@ -302,12 +304,20 @@ fn a_zxid_may_be_repeated_and_must_not_go_back() {
         );
         payload
     };
-    for (zxid, is_good) in [(2, true), (1, false)] {
+    for (zxid, is_valid) in [(2, true), (1, false)] {
         let disk = MemoryDisk::new();
         let (snap, logs) = (Path::new("/snap"), Path::new("/log"));
         disk.create_dir(snap).unwrap();
         disk.create_dir(logs).unwrap();
-        write_snapshot(&disk, snap, Zxid(0), Compression::None, &initial(), true).unwrap();
+        write_snapshot(
+            &disk,
+            snap,
+            Zxid(0),
+            Compression::None,
+            &initial_model(),
+            true,
+        )
+        .unwrap();
         let options = LogOptions::default();
         let mut log = TxnLog::open(Arc::new(disk.clone()), logs.into(), options).unwrap();
         let (one, two) = (create(1, "/a", b""), create(2, "/b", b""));
@@ -317,8 +327,8 @@ fn a_zxid_may_be_repeated_and_must_not_go_back() {
             .unwrap();
         log.close().unwrap();
         match recover_model(&disk) {
-            Ok((recovered, _)) => assert!(is_good && recovered.last_zxid == Zxid(3)),
-            Err(error) => assert!(!is_good, "{error}"),
+            Ok((recovered, _)) => assert!(is_valid && recovered.last_zxid == Zxid(3)),
+            Err(error) => assert!(!is_valid, "{error}"),
         }
     }
 }

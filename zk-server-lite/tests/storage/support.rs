@@ -29,13 +29,13 @@ pub(crate) struct Model {
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) sessions: BTreeMap<SessionId, i32>,
     pub(crate) acls: BTreeMap<i64, Vec<Acl>>,
-    pub(crate) last: Zxid,
-    pub(crate) expected: Option<(Zxid, u64)>,
+    pub(crate) last_zxid: Zxid,
+    pub(crate) pending_digest: Option<(Zxid, u64)>,
     /// Transactions seen, in order.
     pub(crate) zxids: Vec<Zxid>,
     /// Digests of transactions and snapshots that were recomputed and found equal.
     pub(crate) digests_checked: usize,
-    pub(crate) digests_wrong: Vec<Zxid>,
+    pub(crate) digest_mismatches: Vec<Zxid>,
     pub(crate) resets: usize,
 }
 
@@ -67,11 +67,11 @@ impl Model {
             })
     }
 
-    fn compare(&mut self, zxid: Zxid, digest: u64) {
+    fn check_digest(&mut self, zxid: Zxid, digest: u64) {
         if self.digest() == digest {
             self.digests_checked += 1;
         } else {
-            self.digests_wrong.push(zxid);
+            self.digest_mismatches.push(zxid);
         }
     }
 
@@ -186,7 +186,7 @@ impl Model {
 }
 
 fn parent(path: &str) -> Option<&str> {
-    path.rfind('/').map(|at| &path[..at])
+    path.rfind('/').map(|slash| &path[..slash])
 }
 
 impl Restore for Model {
@@ -220,13 +220,13 @@ impl Restore for Model {
     }
 
     fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
-        self.last = zxid;
+        self.last_zxid = zxid;
         match digest {
-            Some((at, digest)) if at == zxid => self.compare(zxid, digest),
-            later => self.expected = later,
+            Some((digest_zxid, digest)) if digest_zxid == zxid => self.check_digest(zxid, digest),
+            later => self.pending_digest = later,
         }
         if self.nodes.is_empty() {
-            self.nodes = initial().nodes;
+            self.nodes = initial_model().nodes;
         }
     }
 
@@ -237,22 +237,22 @@ impl Restore for Model {
         digest: Option<TxnDigest>,
     ) -> Result<(), RestoreError> {
         self.apply(header, txn);
-        self.last = header.zxid;
+        self.last_zxid = header.zxid;
         self.zxids.push(header.zxid);
         if let Some(digest) = digest {
-            self.compare(header.zxid, digest.tree_digest.cast_unsigned());
+            self.check_digest(header.zxid, digest.tree_digest.cast_unsigned());
         }
-        if let Some((at, digest)) = self.expected
-            && at == header.zxid
+        if let Some((digest_zxid, digest)) = self.pending_digest
+            && digest_zxid == header.zxid
         {
-            self.compare(at, digest);
+            self.check_digest(digest_zxid, digest);
         }
         Ok(())
     }
 }
 
 /// ZooKeeper's initial nodes.
-pub(crate) fn initial() -> Model {
+pub(crate) fn initial_model() -> Model {
     let mut model = Model::default();
     for (path, acl, aversion) in [
         ("", -1, 0),
@@ -396,6 +396,6 @@ pub(crate) fn recover_with(
         options,
         &mut model,
     )?;
-    assert_eq!(recovered.last_zxid, model.last);
+    assert_eq!(recovered.last_zxid, model.last_zxid);
     Ok((recovered, model))
 }

@@ -139,13 +139,13 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     election.tick(ms(209));
     assert_eq!(election.state(), PeerState::Looking);
     // A better one in the last moment begins the wait anew.
-    let log_position = vote(1, candidate(2, 0));
-    election.on_notification(ms(209), id(1), &looking(log_position, 1));
+    let best = vote(1, candidate(2, 0));
+    election.on_notification(ms(209), id(1), &looking(best, 1));
     take_sent(&mut election);
     election.tick(ms(210));
     assert_eq!(election.state(), PeerState::Looking);
     election.tick(ms(409));
-    assert_eq!(take_sent(&mut election), [(0, log_position, 0)]);
+    assert_eq!(take_sent(&mut election), [(0, best, 0)]);
     assert_eq!(
         (election.state(), election.next_deadline()),
         (PeerState::Following, None)
@@ -329,8 +329,8 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
             .all(|(_, vote, _)| *vote == abstention)
     );
     // The others do not count it either.
-    let mut one = member(3, candidate(1, 5));
-    one.on_notification(
+    let mut voter = member(3, candidate(1, 5));
+    voter.on_notification(
         ms(0),
         id(3),
         &looking(
@@ -341,8 +341,8 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
             1,
         ),
     );
-    one.tick(ms(1000));
-    assert_eq!(one.state(), PeerState::Looking);
+    voter.tick(ms(1000));
+    assert_eq!(voter.state(), PeerState::Looking);
     // It follows those who have decided without it.
     election.on_notification(ms(1000), id(3), &looking(other, 1));
     election.tick(ms(1200));
@@ -395,8 +395,8 @@ fn e16_peer_with_reconfig_enabled_is_neither_followed_nor_led() {
     };
     let worse = looking(vote(1, candidate(1, 4)), 1);
     for _ in 0..2 {
-        let base = with_version(worse.clone(), "100000000");
-        election.on_notification(ms(1), id(1), &base);
+        let versioned = with_version(worse.clone(), "100000000");
+        election.on_notification(ms(1), id(1), &versioned);
     }
     let actions: Vec<_> = std::iter::from_fn(|| election.poll_action()).collect();
     let reconfig_reports = actions

@@ -122,7 +122,7 @@ impl Core {
     pub(super) fn on_leader_digest_mismatch(&mut self, now: Duration) -> Result<(), EndReason> {
         let cooldown_end = self
             .last_digest_step_down
-            .map(|cooldown_end| cooldown_end.saturating_add(DIGEST_STEP_DOWN_COOLDOWN));
+            .map(|stepped_down_at| stepped_down_at.saturating_add(DIGEST_STEP_DOWN_COOLDOWN));
         if cooldown_end.is_some_and(|until| now < until) {
             return Ok(());
         }

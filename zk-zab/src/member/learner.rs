@@ -180,14 +180,13 @@ impl Learner {
     }
 
     /// Says this when all is written that was asked for so far.
-    fn queue_ack(&mut self, core: &Core, queue_ack: QuorumMessage) {
-        self.pending_acks
-            .push_back((core.disk.last_issued(), queue_ack));
+    fn queue_ack(&mut self, core: &Core, ack: QuorumMessage) {
+        self.pending_acks.push_back((core.disk.last_issued(), ack));
     }
 
     /// Q1
-    pub(super) fn submit(&mut self, core: &mut Core, submit: ClientOp) {
-        let message = match submit {
+    pub(super) fn submit(&mut self, core: &mut Core, op: ClientOp) {
+        let message = match op {
             ClientOp::Request(request) => QuorumMessage::Request(request),
             ClientOp::Sync(token) => {
                 self.pending_syncs.push_back(token);

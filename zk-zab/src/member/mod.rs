@@ -511,13 +511,13 @@ impl Member {
             .min()
     }
 
-    fn submit(&mut self, submit: ClientOp) -> bool {
+    fn submit(&mut self, op: ClientOp) -> bool {
         let is_serving = self.role() != Role::Looking;
         match &mut self.phase {
             Phase::Leading(leader) if is_serving => {
-                leader.submit(&mut self.core, QuorumConnId::LOCAL, submit)
+                leader.submit(&mut self.core, QuorumConnId::LOCAL, op)
             }
-            Phase::Learning(learner) if is_serving => learner.submit(&mut self.core, submit),
+            Phase::Learning(learner) if is_serving => learner.submit(&mut self.core, op),
             _ => {}
         }
         is_serving

@@ -10,36 +10,36 @@ use zk_proto::Zxid;
 use zk_proto::quorum::{PacketDecoder, QuorumMessage};
 use zk_zab::{RecoveredState, Role, Txn};
 
-use crate::alone::Alone;
-use crate::words;
+use crate::harness::Harness;
+use crate::trace;
 
 const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-quorum.jsonl");
 
 #[derive(Debug)]
-enum Said {
+enum Frame {
     Leader(QuorumMessage),
     Learner(QuorumMessage),
     /// The image behind a `SNAP`.
-    Image,
+    Snapshot,
 }
 
 /// By name; only those without passwords.
-fn conversations() -> BTreeMap<String, Vec<Said>> {
+fn conversations() -> BTreeMap<String, Vec<Frame>> {
     let mut conversations = BTreeMap::<_, Vec<_>>::new();
     for line in FRAMES.lines() {
-        let frame: Value = serde_json::from_str(line).unwrap();
-        let (name, direction) = (frame["name"].as_str().unwrap(), &frame["direction"]);
+        let json: Value = serde_json::from_str(line).unwrap();
+        let (name, direction) = (json["name"].as_str().unwrap(), &json["direction"]);
         let (conversation, name) = name.rsplit_once('/').unwrap();
-        if frame["kind"] != "quorum" || conversation.starts_with("sasl") {
+        if json["kind"] != "quorum" || conversation.starts_with("sasl") {
             continue;
         }
-        let said = if name.ends_with("snap-body") {
-            Said::Image
+        let frame = if name.ends_with("snap-body") {
+            Frame::Snapshot
         } else {
-            let hex = frame["hex"].as_str().unwrap();
+            let hex = json["hex"].as_str().unwrap();
             let bytes = (0..hex.len()).step_by(2);
             let bytes: Bytes = bytes
-                .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+                .map(|offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap())
                 .collect();
             let decoder = PacketDecoder::new(1 << 20);
             let packet = decoder
@@ -48,27 +48,27 @@ fn conversations() -> BTreeMap<String, Vec<Said>> {
                 .unwrap();
             let message = QuorumMessage::from_packet(&packet).unwrap();
             if direction == "leader->learner" {
-                Said::Leader(message)
+                Frame::Leader(message)
             } else {
-                Said::Learner(message)
+                Frame::Learner(message)
             }
         };
         let conversation = conversations.entry(conversation.to_owned()).or_default();
-        conversation.push(said);
+        conversation.push(frame);
     }
     assert!(conversations.len() > 20);
     conversations
 }
 
 /// With which epochs and which last transaction the learner has come.
-fn learner(said: &[Said]) -> (u32, u32, Zxid) {
+fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
     let (mut accepted, mut current, mut last) = (0, 0, Zxid(0));
-    for said in said {
-        match said {
-            Said::Learner(
+    for frame in frames {
+        match frame {
+            Frame::Learner(
                 QuorumMessage::FollowerInfo(epoch, _) | QuorumMessage::ObserverInfo(epoch, _),
             ) => accepted = epoch.epoch(),
-            Said::Learner(QuorumMessage::AckEpoch(zxid, epoch)) => {
+            Frame::Learner(QuorumMessage::AckEpoch(zxid, epoch)) => {
                 last = *zxid;
                 current = epoch.map_or(last.epoch(), i32::cast_unsigned);
             }
@@ -80,28 +80,30 @@ fn learner(said: &[Said]) -> (u32, u32, Zxid) {
 
 /// Each leader's words lead our learner to where theirs came, and it has said what theirs had to say.
 #[test]
-fn our_learner_follows_leaders_of_apache_zookeeper() {
+fn learner_follows_captured_apache_leaders() {
     for (name, conversation) in conversations() {
-        let (accepted_epoch, current_epoch, floor) = learner(&conversation);
-        let mut alone = Alone::follower(RecoveredState {
+        let (accepted_epoch, current_epoch, base_zxid) = learner_state(&conversation);
+        let mut harness = Harness::follower(RecoveredState {
             accepted_epoch,
             current_epoch,
-            base_zxid: floor,
+            base_zxid,
             ..RecoveredState::default()
         });
-        let (mut said, mut last, mut proposed) = (Vec::new(), floor, VecDeque::new());
-        for heard in &conversation {
-            let now = match heard {
-                Said::Learner(_) => continue,
-                Said::Image => {
-                    alone.member.on_snapshot_received(alone.now, alone.link);
-                    alone.outcome()
+        let (mut outputs, mut last, mut proposed) = (Vec::new(), base_zxid, VecDeque::new());
+        for frame in &conversation {
+            let outputs_of_frame = match frame {
+                Frame::Learner(_) => continue,
+                Frame::Snapshot => {
+                    harness
+                        .member
+                        .on_snapshot_received(harness.now, harness.conn_id);
+                    harness.drain_outputs()
                 }
                 // These begin another list of members.
-                Said::Leader(
+                Frame::Leader(
                     QuorumMessage::CommitAndActivate(..) | QuorumMessage::InformAndActivate(..),
                 ) => break,
-                Said::Leader(message) => {
+                Frame::Leader(message) => {
                     match message {
                         QuorumMessage::Trunc(zxid) | QuorumMessage::Snap(zxid) => last = *zxid,
                         // Parts of the long ones were left out.
@@ -117,7 +119,7 @@ fn our_learner_follows_leaders_of_apache_zookeeper() {
                         }
                         QuorumMessage::Inform(zxid, _) => last = *zxid,
                         // Theirs has asked for it.
-                        QuorumMessage::Sync => drop(alone.member.sync(alone.now, 0)),
+                        QuorumMessage::Sync => drop(harness.member.sync(harness.now, 0)),
                         _ => {}
                     }
                     let message = match message {
@@ -127,13 +129,16 @@ fn our_learner_follows_leaders_of_apache_zookeeper() {
                         }
                         message => message.clone(),
                     };
-                    alone.hear(message)
+                    harness.recv(message)
                 }
             };
-            assert!(!now.contains(&"hangs up".to_owned()), "{name}: {heard:?}");
-            said.extend(now);
+            assert!(
+                !outputs_of_frame.contains(&"hangs up".to_owned()),
+                "{name}: {frame:?}"
+            );
+            outputs.extend(outputs_of_frame);
         }
-        if alone.member.role() == Role::Looking {
+        if harness.member.role() == Role::Looking {
             assert!(
                 ["basic/quorum-08", "basic/quorum-09"].contains(&&name[..]),
                 "{name}"
@@ -141,60 +146,60 @@ fn our_learner_follows_leaders_of_apache_zookeeper() {
             continue;
         }
         // What theirs said of its history, and that it has the new one.
-        let theirs = conversation.iter().filter_map(|said| match said {
-            Said::Learner(message @ QuorumMessage::AckEpoch(..)) => Some(message),
-            Said::Learner(message @ QuorumMessage::Ack(zxid)) if zxid.counter() == 0 => {
+        let expected = conversation.iter().filter_map(|frame| match frame {
+            Frame::Learner(message @ QuorumMessage::AckEpoch(..)) => Some(message),
+            Frame::Learner(message @ QuorumMessage::Ack(zxid)) if zxid.counter() == 0 => {
                 Some(message)
             }
             _ => None,
         });
-        let theirs: Vec<_> = theirs.map(words::message).collect();
-        let is_said = |said: &&String| {
-            said.starts_with("ACKEPOCH") || said.starts_with("ACK ") && said.ends_with(":0")
+        let expected: Vec<_> = expected.map(trace::message).collect();
+        let is_epoch_ack = |line: &&String| {
+            line.starts_with("ACKEPOCH") || line.starts_with("ACK ") && line.ends_with(":0")
         };
-        let ours: Vec<_> = said.iter().filter(is_said).cloned().collect();
-        assert_eq!(ours, theirs, "{name}");
+        let actual: Vec<_> = outputs.iter().filter(is_epoch_ack).cloned().collect();
+        assert_eq!(actual, expected, "{name}");
     }
 }
 
 /// Where an epoch begins, our leader says the same as theirs.
 #[test]
-fn our_leader_says_what_leaders_of_apache_zookeeper_say() {
+fn leader_sends_same_packets_as_captured_apache_leaders() {
     let conversations = conversations();
     for name in ["default/quorum-01", "default/quorum-03"] {
         let conversation = &conversations[name];
-        let (accepted_epoch, current_epoch, floor) = learner(conversation);
-        let theirs: Vec<_> = conversation
+        let (accepted_epoch, current_epoch, base_zxid) = learner_state(conversation);
+        let expected: Vec<_> = conversation
             .iter()
-            .filter_map(|said| match said {
-                Said::Leader(message) => Some(message),
+            .filter_map(|frame| match frame {
+                Frame::Leader(message) => Some(message),
                 _ => None,
             })
             .collect();
-        let txns = theirs.iter().filter_map(|message| match message {
+        let txns = expected.iter().filter_map(|message| match message {
             QuorumMessage::Proposal(zxid, bytes) => Some(Txn {
                 zxid: *zxid,
                 bytes: bytes.clone(),
             }),
             _ => None,
         });
-        let mut alone = Alone::leader(RecoveredState {
+        let mut harness = Harness::leader(RecoveredState {
             accepted_epoch,
             current_epoch,
-            base_zxid: floor,
+            base_zxid,
             txns: txns.collect(),
             ..RecoveredState::default()
         });
-        let link = alone.member.next_conn_id();
-        alone.member.on_connect(alone.now, link);
-        let mut said = Vec::new();
-        for heard in conversation {
-            if let Said::Learner(message) = heard {
-                said.extend(alone.hear_from(link, message.clone()));
+        let conn_id = harness.member.next_conn_id();
+        harness.member.on_connect(harness.now, conn_id);
+        let mut outputs = Vec::new();
+        for frame in conversation {
+            if let Frame::Learner(message) = frame {
+                outputs.extend(harness.recv_on(conn_id, message.clone()));
             }
         }
-        let theirs: Vec<_> = theirs.into_iter().map(words::message).collect();
-        said.retain(|said| said.starts_with(|first: char| first.is_ascii_uppercase()));
-        assert_eq!(said, theirs, "{name}");
+        let expected: Vec<_> = expected.into_iter().map(trace::message).collect();
+        outputs.retain(|line| line.starts_with(|first: char| first.is_ascii_uppercase()));
+        assert_eq!(outputs, expected, "{name}");
     }
 }

@@ -17,20 +17,20 @@ use crate::world::World;
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     /// Writes and syncs, in their order.
-    waiting: VecDeque<Waiting>,
+    pending: VecDeque<PendingRequest>,
     /// Sessions that want to go on here.
-    moving: VecDeque<SessionId>,
+    revalidating: VecDeque<SessionId>,
     /// Requests for the preparation of a leader.
-    pub(crate) asked: VecDeque<(QuorumConnId, ForwardedRequest)>,
+    pub(crate) to_prepare: VecDeque<(QuorumConnId, ForwardedRequest)>,
     /// These tests have asked for everything, and wait for the answers.
-    pub(crate) is_tried: bool,
+    pub(crate) is_probed: bool,
     /// Writes of earlier roles that have not come yet, and those that never may.
-    earlier: BTreeSet<Xid>,
+    in_doubt: BTreeSet<Xid>,
     pub(crate) lost: BTreeSet<Xid>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Waiting {
+enum PendingRequest {
     Write(Xid),
     /// With how many transactions the replica must have then.
     Sync(u64, usize),
@@ -38,23 +38,23 @@ enum Waiting {
 
 impl Clients {
     /// With a new role nobody answers what was asked before. Writes may come all the same.
-    pub(crate) fn start_anew(&mut self) {
+    pub(crate) fn reset(&mut self) {
         let old = std::mem::take(self);
-        self.earlier = old.earlier;
+        self.in_doubt = old.in_doubt;
         self.lost = old.lost;
-        let writes = old.waiting.into_iter().filter_map(|waiting| match waiting {
-            Waiting::Write(cxid) => Some(cxid),
-            Waiting::Sync(..) => None,
+        let writes = old.pending.into_iter().filter_map(|entry| match entry {
+            PendingRequest::Write(cxid) => Some(cxid),
+            PendingRequest::Sync(..) => None,
         });
-        self.earlier.extend(writes);
+        self.in_doubt.extend(writes);
     }
 
-    pub(crate) fn owe_nothing(&self) -> bool {
-        self.waiting.is_empty() && self.moving.is_empty()
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.revalidating.is_empty()
     }
 
-    pub(crate) fn are_served(&self) -> bool {
-        self.is_tried && self.owe_nothing()
+    pub(crate) fn is_probe_complete(&self) -> bool {
+        self.is_probed && self.is_idle()
     }
 }
 
@@ -74,32 +74,32 @@ pub(crate) fn txn(zxid: Zxid, session: SessionId, cxid: Xid) -> Txn {
 }
 
 /// Every second session is over.
-fn lives(session: SessionId) -> bool {
+fn is_session_alive(session: SessionId) -> bool {
     session.0 % 2 == 0
 }
 
 impl World {
-    fn session(at: usize) -> SessionId {
-        SessionId(at as i64 + 1)
+    fn session(index: usize) -> SessionId {
+        SessionId(index as i64 + 1)
     }
 
     /// A member begins to serve. Whatever it has forwarded before has come, or is under way, or never will.
-    pub(crate) fn give_up_writes(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        let undecided = server.member.as_ref().unwrap().uncommitted();
-        let under_way: BTreeSet<_> = undecided.map(|txn| header(txn).0.cxid).collect();
+    pub(crate) fn mark_lost_writes(&mut self, index: usize) {
+        let server = &mut self.servers[index];
+        let uncommitted = server.member.as_ref().unwrap().uncommitted();
+        let in_log: BTreeSet<_> = uncommitted.map(|txn| header(txn).0.cxid).collect();
         let clients = &mut server.clients;
-        let earlier = std::mem::take(&mut clients.earlier).into_iter();
-        let (kept, lost): (Vec<_>, Vec<_>) = earlier.partition(|cxid| under_way.contains(cxid));
-        clients.earlier.extend(kept);
+        let in_doubt = std::mem::take(&mut clients.in_doubt).into_iter();
+        let (kept, lost): (Vec<_>, Vec<_>) = in_doubt.partition(|cxid| in_log.contains(cxid));
+        clients.in_doubt.extend(kept);
         clients.lost.extend(lost);
     }
 
     /// A client of this server writes.
-    pub(crate) fn ask_for_write(&mut self, at: usize) {
+    pub(crate) fn submit_write(&mut self, index: usize) {
         self.requests += 1;
         let request = ForwardedRequest {
-            session: Self::session(at),
+            session: Self::session(index),
             cxid: Xid(self.requests),
             op: OpCode::CREATE,
             body: Bytes::new(),
@@ -107,112 +107,119 @@ impl World {
         };
         let cxid = request.cxid;
         // Before it is sent: the answer may come at once.
-        let waiting = Waiting::Write(cxid);
-        self.servers[at].clients.waiting.push_back(waiting);
-        let member = self.servers[at].member.as_mut();
+        let entry = PendingRequest::Write(cxid);
+        self.servers[index].clients.pending.push_back(entry);
+        let member = self.servers[index].member.as_mut();
         if !member.is_some_and(|member| member.forward(request)) {
-            self.servers[at].clients.waiting.pop_back();
+            self.servers[index].clients.pending.pop_back();
         }
-        self.run(at);
+        self.drain_outputs(index);
     }
 
-    pub(crate) fn ask_for_sync(&mut self, at: usize) {
+    pub(crate) fn submit_sync(&mut self, index: usize) {
         self.requests += 1;
         let token = self.requests as u64;
         // Whatever a replica has, a client may have seen.
-        let waiting = Waiting::Sync(token, self.committed.len());
+        let entry = PendingRequest::Sync(token, self.committed.len());
         let now = self.now;
-        self.servers[at].clients.waiting.push_back(waiting);
-        let member = self.servers[at].member.as_mut();
+        self.servers[index].clients.pending.push_back(entry);
+        let member = self.servers[index].member.as_mut();
         if !member.is_some_and(|member| member.sync(now, token)) {
-            self.servers[at].clients.waiting.pop_back();
+            self.servers[index].clients.pending.pop_back();
         }
-        self.run(at);
+        self.drain_outputs(index);
     }
 
-    pub(crate) fn ask_for_session(&mut self, at: usize) {
+    pub(crate) fn submit_revalidation(&mut self, index: usize) {
         self.requests += 1;
         let session = SessionId(self.requests.into());
-        let server = &mut self.servers[at];
+        let server = &mut self.servers[index];
         if let Some(member) = &mut server.member {
-            member.touch(Self::session(at), 1000);
+            member.touch(Self::session(index), 1000);
             if member.revalidate(session, 4000) {
-                server.clients.moving.push_back(session);
+                server.clients.revalidating.push_back(session);
             }
         }
-        self.run(at);
+        self.drain_outputs(index);
     }
 
     /// A leader's preparation does its work.
-    pub(crate) fn prepare(&mut self, at: usize) {
+    pub(crate) fn prepare(&mut self, index: usize) {
         // Without a number they wait for the end of the role, which makes them void.
-        while let Some(zxid) = self.servers[at].member.as_ref().and_then(Member::next_zxid)
-            && let Some((from, request)) = self.servers[at].clients.asked.pop_front()
+        while let Some(zxid) = self.servers[index]
+            .member
+            .as_ref()
+            .and_then(Member::next_zxid)
+            && let Some((from, request)) = self.servers[index].clients.to_prepare.pop_front()
         {
             // Whoever asked on a connection that is gone asks again.
-            let member = self.servers[at].member.as_ref().unwrap();
+            let member = self.servers[index].member.as_ref().unwrap();
             if member.is_connected(from) {
-                self.propose(at, txn(zxid, request.session, request.cxid));
+                self.propose(index, txn(zxid, request.session, request.cxid));
             }
         }
     }
 
     /// The replica of this server has got a transaction.
-    pub(crate) fn answer_write(&mut self, at: usize, txn: &Txn) {
+    pub(crate) fn on_write_delivered(&mut self, index: usize, txn: &Txn) {
         let (header, ..) = header(txn);
-        if header.client_id != Self::session(at) {
+        if header.client_id != Self::session(index) {
             return;
         }
-        let clients = &mut self.servers[at].clients;
-        clients.earlier.remove(&header.cxid);
+        let clients = &mut self.servers[index].clients;
+        clients.in_doubt.remove(&header.cxid);
         assert!(
             !clients.lost.contains(&header.cxid),
             "{}: {:?} was lost, and may have been forwarded again",
-            at + 1,
+            index + 1,
             header.cxid
         );
-        let is_leader = matches!(self.role(at), Role::Leading(_));
-        let answered = Waiting::Write(header.cxid);
-        let waiting = &mut self.servers[at].clients.waiting;
+        let is_leader = matches!(self.role(index), Role::Leading(_));
+        let delivered = PendingRequest::Write(header.cxid);
+        let pending = &mut self.servers[index].clients.pending;
         // What was asked for in an earlier role may still come.
-        let Some(place) = waiting.iter().position(|waiting| *waiting == answered) else {
+        let Some(position) = pending.iter().position(|entry| *entry == delivered) else {
             return;
         };
-        let mut before = waiting.iter().take(place);
+        let mut before = pending.iter().take(position);
         // A leader's own transactions do not wait for its syncs.
         assert!(
-            before.all(|before| is_leader && matches!(before, Waiting::Sync(..))),
-            "{} cannot find the request of {answered:?} in {waiting:?}",
-            at + 1
+            before.all(|before| is_leader && matches!(before, PendingRequest::Sync(..))),
+            "{} cannot find the request of {delivered:?} in {pending:?}",
+            index + 1
         );
-        waiting.remove(place);
+        pending.remove(position);
     }
 
-    pub(crate) fn answer_sync(&mut self, at: usize, token: u64) {
-        let has = self.servers[at].replica.len();
-        let answered = self.servers[at].clients.waiting.pop_front();
-        let Some(Waiting::Sync(expected, needs)) = answered else {
-            panic!("{}: a sync is answered before {answered:?}", at + 1);
+    pub(crate) fn on_synced(&mut self, index: usize, token: u64) {
+        let applied = self.servers[index].replica.len();
+        let head = self.servers[index].clients.pending.pop_front();
+        let Some(PendingRequest::Sync(expected, required)) = head else {
+            panic!("{}: a sync is answered before {head:?}", index + 1);
         };
-        assert_eq!(token, expected, "{}", at + 1);
-        let clients = &mut self.servers[at].clients;
-        clients.lost.append(&mut clients.earlier);
-        assert!(has >= needs, "{}: {has} of {needs} after a sync", at + 1);
+        assert_eq!(token, expected, "{}", index + 1);
+        let clients = &mut self.servers[index].clients;
+        clients.lost.append(&mut clients.in_doubt);
+        assert!(
+            applied >= required,
+            "{}: {applied} of {required} after a sync",
+            index + 1
+        );
     }
 
-    pub(crate) fn answer_question(&mut self, at: usize, from: QuorumConnId, session: SessionId) {
-        let member = self.servers[at].member.as_mut().unwrap();
-        member.reply_to_revalidation(from, session, lives(session));
+    pub(crate) fn on_revalidate(&mut self, index: usize, from: QuorumConnId, session: SessionId) {
+        let member = self.servers[index].member.as_mut().unwrap();
+        member.reply_to_revalidation(from, session, is_session_alive(session));
     }
 
-    pub(crate) fn answer_session(&mut self, at: usize, session: SessionId, is_alive: bool) {
-        let expected = self.servers[at].clients.moving.pop_front();
-        assert_eq!(Some(session), expected, "{}", at + 1);
-        assert_eq!(is_alive, lives(session), "{}", at + 1);
+    pub(crate) fn on_revalidated(&mut self, index: usize, session: SessionId, is_alive: bool) {
+        let expected = self.servers[index].clients.revalidating.pop_front();
+        assert_eq!(Some(session), expected, "{}", index + 1);
+        assert_eq!(is_alive, is_session_alive(session), "{}", index + 1);
     }
 
-    pub(crate) fn hear_of(&mut self, at: usize, touched: &[TouchedSession]) {
-        assert!(matches!(self.role(at), Role::Leading(_)));
+    pub(crate) fn on_touched(&mut self, index: usize, touched: &[TouchedSession]) {
+        assert!(matches!(self.role(index), Role::Leading(_)));
         for session in touched {
             assert!(
                 (1..=self.servers.len() as i64).contains(&session.id.0),

@@ -7,50 +7,52 @@ use std::time::Duration;
 
 use zk_zab::Role;
 
-use crate::world::{Said, Server, World};
+use crate::world::{Payload, Server, World};
 
 impl World {
     /// One of all things that can happen.
-    fn step(&mut self, faults: u8) {
+    fn step(&mut self, fault_rate: u8) {
         let count = self.servers.len();
-        let (one, other) = (self.random.usize(..count), self.random.usize(..count));
-        match self.random.u8(..100) {
-            0 | 4 | 5 if self.random.u8(..20) >= faults => {}
-            0 => self.crash(one),
-            1..=3 if self.servers[one].member.is_none() => self.start(one),
-            4 => self.set_cut(one, other, true),
-            5 if self.random.u8(..4) == 0 => {
+        let (a, b) = (self.rng.usize(..count), self.rng.usize(..count));
+        match self.rng.u8(..100) {
+            0 | 4 | 5 if self.rng.u8(..20) >= fault_rate => {}
+            0 => self.crash(a),
+            1..=3 if self.servers[a].member.is_none() => self.start(a),
+            4 => self.set_partitioned(a, b, true),
+            5 if self.rng.u8(..4) == 0 => {
                 // The replica is not what it should be.
-                self.tell(one, |member, now| {
+                self.with_member(a, |member, now| {
                     member.on_digest_mismatch(now);
                 });
             }
-            5 => self.servers[one].is_stopped = true,
-            6 => self.servers[one].is_stopped = false,
-            7..=9 => self.set_cut(one, other, false),
-            10..=17 => self.pass(Duration::from_millis(10)),
-            18..=43 if self.servers[one].is_stopped => {}
-            18..=19 => self.propose_own(one),
-            20..=24 => self.ask_for_write(one),
-            25..=26 => self.ask_for_sync(one),
-            27 => self.ask_for_session(one),
-            28..=30 => self.prepare(one),
-            31 => self.read(one),
+            5 => self.servers[a].is_paused = true,
+            6 => self.servers[a].is_paused = false,
+            7..=9 => self.set_partitioned(a, b, false),
+            10..=17 => self.advance(Duration::from_millis(10)),
+            18..=43 if self.servers[a].is_paused => {}
+            18..=19 => self.propose_internal(a),
+            20..=24 => self.submit_write(a),
+            25..=26 => self.submit_sync(a),
+            27 => self.submit_revalidation(a),
+            28..=30 => self.prepare(a),
+            31 => self.complete_read(a),
             32..=43 => {
-                let most = self.random.usize(1..5);
-                self.write(one, most);
+                let max_count = self.rng.usize(1..5);
+                self.complete_writes(a, max_count);
             }
-            44..=60 => self.vote(one, other),
+            44..=60 => self.deliver_vote(a, b),
             _ => {
                 let pipes: Vec<_> = self.pipes.keys().copied().collect();
-                let Some(pipe) = self.random.choice(pipes) else {
+                let Some(pipe) = self.rng.choice(pipes) else {
                     return;
                 };
                 // Nobody learns soon that a connection is broken.
-                let is_over = matches!(self.pipes[&pipe].said.front(), Some(Said::End));
-                if !is_over || self.random.u8(..10) == 0 {
-                    let most = self.random.usize(1..6);
-                    (0..most).take_while(|_| self.arrive(pipe)).count();
+                let is_closed = matches!(self.pipes[&pipe].queue.front(), Some(Payload::Eof));
+                if !is_closed || self.rng.u8(..10) == 0 {
+                    let max_count = self.rng.usize(1..6);
+                    (0..max_count)
+                        .take_while(|_| self.deliver_next(pipe))
+                        .count();
                 }
             }
         }
@@ -58,42 +60,43 @@ impl World {
 
     /// Without faults all have the same soon, and can write.
     fn heal(&mut self) {
-        self.note("the faults stop".to_owned());
-        for one in 0..self.servers.len() {
-            for other in 0..one {
-                self.set_cut(one, other, false);
+        self.record("the faults stop".to_owned());
+        for a in 0..self.servers.len() {
+            for b in 0..a {
+                self.set_partitioned(a, b, false);
             }
         }
-        self.last_counter = u32::MAX - 1;
-        for at in 0..self.servers.len() {
-            self.servers[at].is_stopped = false;
-            match &mut self.servers[at].member {
-                Some(member) => member.set_max_zxid_counter(self.last_counter),
-                None => self.start(at),
+        self.max_zxid_counter = u32::MAX - 1;
+        for index in 0..self.servers.len() {
+            self.servers[index].is_paused = false;
+            match &mut self.servers[index].member {
+                Some(member) => member.set_max_zxid_counter(self.max_zxid_counter),
+                None => self.start(index),
             }
         }
-        let until = self.now
-            + self.limits.tick_time * 2 * (self.limits.init_limit + self.limits.sync_limit);
+        let deadline = self.now
+            + self.timeouts.tick_time * 2 * (self.timeouts.init_limit + self.timeouts.sync_limit);
         loop {
-            self.calm();
-            for at in 0..self.servers.len() {
-                if self.role(at) != Role::Looking && !self.servers[at].clients.is_tried {
-                    self.servers[at].clients.is_tried = true;
-                    self.ask_for_write(at);
-                    self.ask_for_sync(at);
-                    self.ask_for_session(at);
+            self.run_step();
+            for index in 0..self.servers.len() {
+                if self.role(index) != Role::Looking && !self.servers[index].clients.is_probed {
+                    self.servers[index].clients.is_probed = true;
+                    self.submit_write(index);
+                    self.submit_sync(index);
+                    self.submit_revalidation(index);
                 }
             }
-            let all = self.committed.len();
-            let is_served =
-                |server: &Server| server.clients.are_served() && server.replica.len() == all;
+            let total = self.committed.len();
+            let is_served = |server: &Server| {
+                server.clients.is_probe_complete() && server.replica.len() == total
+            };
             if self.servers.iter().all(is_served) {
                 return;
             }
-            if self.now >= until {
+            if self.now >= deadline {
                 for server in &self.servers {
                     let count = server.replica.len();
-                    println!("{}: {count} of {all}, {:?}", server.id.0, server.clients);
+                    println!("{}: {count} of {total}, {:?}", server.id.0, server.clients);
                 }
                 panic!("not all clients are served in time");
             }
@@ -102,26 +105,26 @@ impl World {
 }
 
 /// Runs a world; prints what happened if something is wrong.
-fn run(seed: u64) -> World {
+fn run_seed(seed: u64) -> World {
     let mut world = World::new(seed);
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let steps = world.random.usize(..4000);
+        let steps = world.rng.usize(..4000);
         // Much happens only where there is some peace.
-        let faults = world.random.choice([1, 4, 20]).unwrap();
+        let fault_rate = world.rng.choice([1, 4, 20]).unwrap();
         for _ in 0..steps {
-            world.step(faults);
+            world.step(fault_rate);
         }
         world.heal();
     }));
     if let Err(panic) = result {
-        println!("{}", world.story());
+        println!("{}", world.recent_trace());
         println!("ZAB_SEED={seed} cargo test --workspace --test members");
         std::panic::resume_unwind(panic);
     }
     world
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_u64(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;
     Some(
         value
@@ -132,13 +135,13 @@ fn number(variable: &str) -> Option<u64> {
 
 /// The same seeds each time. `ZAB_SEED` is another first one, `ZAB_RUNS` says how many follow.
 #[test]
-fn members_agree_through_all_faults() {
-    let first = number("ZAB_SEED");
-    let usual = if first.is_some() { 1 } else { 600 };
-    let runs = number("ZAB_RUNS").unwrap_or(usual);
-    let seeds = (0..runs).map(|run| first.unwrap_or_default().wrapping_add(run));
+fn replicas_stay_consistent_under_random_faults() {
+    let first_seed = env_u64("ZAB_SEED");
+    let default_runs = if first_seed.is_some() { 1 } else { 600 };
+    let runs = env_u64("ZAB_RUNS").unwrap_or(default_runs);
+    let seeds = (0..runs).map(|run| first_seed.unwrap_or_default().wrapping_add(run));
     let (mut committed, mut touched) = (0, 0);
-    for world in seeds.map(run) {
+    for world in seeds.map(run_seed) {
         committed += world.committed.len();
         touched += world.touched;
     }

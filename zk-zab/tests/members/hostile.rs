@@ -11,10 +11,10 @@ use zk_proto::quorum::{
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use zk_zab::{Member, Output, QuorumConfig, RecoveredState, Txn};
 
-use crate::world::LIMITS;
+use crate::world::TIMEOUTS;
 
 /// Numbers at which something could go wrong, and others.
-fn odd() -> impl Strategy<Value = i64> {
+fn edge_value() -> impl Strategy<Value = i64> {
     let zxid = |(epoch, counter)| Zxid::new(epoch, counter).0;
     prop_oneof![
         Just(i64::MIN),
@@ -27,10 +27,10 @@ fn odd() -> impl Strategy<Value = i64> {
 }
 
 fn message() -> impl Strategy<Value = QuorumMessage> {
-    (0..21, odd(), odd()).prop_map(|(kind, one, other)| {
-        let (zxid, bytes) = (Zxid(one), Bytes::new());
+    (0..21, edge_value(), edge_value()).prop_map(|(kind, first, second)| {
+        let (zxid, bytes) = (Zxid(first), Bytes::new());
         let info = LearnerInfo {
-            id: ServerId(other),
+            id: ServerId(second),
             protocol: LearnerInfo::PROTOCOL,
             config_version: Some(0),
             extension: Bytes::new(),
@@ -39,7 +39,7 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
             0 | 1 => QuorumMessage::FollowerInfo(zxid, info),
             2 => QuorumMessage::ObserverInfo(zxid, info),
             3 | 4 => QuorumMessage::LeaderInfo(zxid, LearnerInfo::PROTOCOL, bytes),
-            5 | 6 => QuorumMessage::AckEpoch(zxid, Some(Zxid(other).epoch().cast_signed())),
+            5 | 6 => QuorumMessage::AckEpoch(zxid, Some(Zxid(second).epoch().cast_signed())),
             7 => QuorumMessage::Diff(zxid),
             8 => QuorumMessage::Trunc(zxid),
             9 => QuorumMessage::Snap(zxid),
@@ -49,7 +49,7 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
             13 => QuorumMessage::Commit(zxid),
             14 => QuorumMessage::Inform(zxid, bytes),
             15 | 16 => QuorumMessage::Request(ForwardedRequest {
-                session: SessionId(one),
+                session: SessionId(first),
                 cxid: Xid(1),
                 op: if kind == 15 {
                     OpCode::SYNC
@@ -63,12 +63,12 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
             18 => QuorumMessage::Pong(
                 zxid,
                 vec![TouchedSession {
-                    id: SessionId(one),
+                    id: SessionId(first),
                     timeout: -1,
                 }],
             ),
             19 => QuorumMessage::Revalidate(TouchedSession::default()),
-            20 => QuorumMessage::Revalidated(SessionId(one), true),
+            20 => QuorumMessage::Revalidated(SessionId(first), true),
             _ => QuorumMessage::Proposal(zxid, bytes),
         }
     })
@@ -81,39 +81,39 @@ proptest! {
     #[test]
     fn no_message_ends_a_member(
         leads: bool,
-        ask: bool,
-        in_memory in 1_u32..4,
-        votes in prop::collection::vec((odd(), odd(), odd(), 0_usize..4), 0..4),
-        well_behaved in 0_usize..5,
+        with_requests: bool,
+        first_in_memory in 1_u32..4,
+        votes in prop::collection::vec((edge_value(), edge_value(), edge_value(), 0_usize..4), 0..4),
+        valid_prefix in 0_usize..5,
         epoch in prop_oneof![Just(2), Just(0x7fff_ffff), Just(0x8000_0000), Just(u32::MAX)],
         messages in prop::collection::vec(message(), 0..4),
     ) {
-        let ensemble = QuorumConfig::majority([1, 2].map(ServerId));
-        let txns = (in_memory..4).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
-        let found = RecoveredState { accepted_epoch: 1, current_epoch: 1, base_zxid: Zxid::new(1, in_memory - 1), txns: txns.collect(), ..RecoveredState::default() };
+        let config = QuorumConfig::majority([1, 2].map(ServerId));
+        let txns = (first_in_memory..4).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
+        let recovered = RecoveredState { accepted_epoch: 1, current_epoch: 1, base_zxid: Zxid::new(1, first_in_memory - 1), txns: txns.collect(), ..RecoveredState::default() };
         let mut now = Duration::ZERO;
-        let mut member = Member::start(now, ServerId(1), ensemble, Bytes::new(), LIMITS, found);
+        let mut member = Member::start(now, ServerId(1), config, Bytes::new(), TIMEOUTS, recovered);
         let states = [PeerState::Looking, PeerState::Following, PeerState::Leading, PeerState::Observing];
         for (leader, zxid, round, state) in votes {
             let vote = Vote { leader: ServerId(leader), zxid: Zxid(zxid), peer_epoch: leader };
-            let said = Notification { state: states[state], vote, round, config: None };
-            member.on_notification(now, ServerId(2), &said);
+            let notification = Notification { state: states[state], vote, round, config: None };
+            member.on_notification(now, ServerId(2), &notification);
         }
         // The peer wants this member to lead, or to follow.
         let leader = if leads { 1 } else { 2 };
         let zxid = Zxid::new(1, if leads { 3 } else { 9 });
         let vote = Vote { leader: ServerId(leader), zxid, peer_epoch: 1 };
         for round in 1..4 {
-            let said = Notification { state: PeerState::Looking, vote, round, config: None };
-            member.on_notification(now, ServerId(2), &said);
+            let notification = Notification { state: PeerState::Looking, vote, round, config: None };
+            member.on_notification(now, ServerId(2), &notification);
         }
         now += Duration::from_millis(200);
         member.tick(now);
-        let mut link = None;
+        let mut conn_id = None;
         // First it does as it should, so that it comes further.
         let (before, epoch) = (Zxid::new(epoch - 1, 0), Zxid::new(epoch, 0));
         let (info, last) = (LearnerInfo { id: ServerId(2), ..LearnerInfo::default() }, Zxid::new(1, 3));
-        let usual = if leads {
+        let handshake = if leads {
             vec![
                 QuorumMessage::FollowerInfo(before, info),
                 QuorumMessage::AckEpoch(last, Some(1)),
@@ -128,25 +128,25 @@ proptest! {
                 QuorumMessage::UpToDate,
             ]
         };
-        let messages = usual.into_iter().take(well_behaved).chain(messages);
+        let messages = handshake.into_iter().take(valid_prefix).chain(messages);
         for message in std::iter::once(None).chain(messages.map(Some)) {
-            if let (Some(message), Some(link)) = (message, link) {
-                let has_image = matches!(message, QuorumMessage::Snap(_));
-                member.on_message(now, link, message);
-                if has_image {
-                    member.on_snapshot_received(now, link);
+            if let (Some(message), Some(conn_id)) = (message, conn_id) {
+                let has_snapshot = matches!(message, QuorumMessage::Snap(_));
+                member.on_message(now, conn_id, message);
+                if has_snapshot {
+                    member.on_snapshot_received(now, conn_id);
                 }
             }
             while let Some(output) = member.poll_output() {
                 match output {
                     Output::Write(ticket, _) => member.on_persisted(now, ticket),
-                    Output::Connect(dialled, _) => {
-                        link = Some(dialled);
-                        member.on_connect(now, dialled);
+                    Output::Connect(new_conn_id, _) => {
+                        conn_id = Some(new_conn_id);
+                        member.on_connect(now, new_conn_id);
                     }
-                    Output::ReadLog(link, after, _) => {
+                    Output::ReadLog(conn_id, after, _) => {
                         let txns = (after.counter()..7).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
-                        member.on_log_read(now, link, after, txns.collect());
+                        member.on_log_read(now, conn_id, after, txns.collect());
                     }
                     Output::Revalidate(from, session) => {
                         member.reply_to_revalidation(from, session.id, true);
@@ -154,7 +154,7 @@ proptest! {
                     _ => {}
                 }
             }
-            if ask {
+            if with_requests {
                 member.sync(now, 1);
                 member.revalidate(SessionId(1), 1);
                 member.touch(SessionId(1), 1);
@@ -167,10 +167,10 @@ proptest! {
                 });
                 member.on_digest_mismatch(now);
             }
-            if leads && link.is_none() {
-                let dialled = member.next_conn_id();
-                link = Some(dialled);
-                member.on_connect(now, dialled);
+            if leads && conn_id.is_none() {
+                let new_conn_id = member.next_conn_id();
+                conn_id = Some(new_conn_id);
+                member.on_connect(now, new_conn_id);
             }
             if let Some(zxid) = member.next_zxid() {
                 member.propose(Txn { zxid, bytes: Bytes::new() });

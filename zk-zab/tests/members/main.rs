@@ -8,14 +8,14 @@
     reason = "a test ends where its data is not what it must be"
 )]
 
-mod alone;
 mod captured;
 mod clients;
 mod faults;
+mod harness;
 mod hostile;
 mod leader_rules;
 mod learner_rules;
 mod requests;
+mod trace;
 mod transcripts;
-mod words;
 mod world;

@@ -11,20 +11,20 @@ use zk_zab::{
 };
 
 use crate::clients::{Clients, txn};
-use crate::words;
+use crate::trace;
 
-pub(crate) const LIMITS: Timeouts = Timeouts {
+pub(crate) const TIMEOUTS: Timeouts = Timeouts {
     tick_time: Duration::from_millis(100),
     init_limit: 10,
     sync_limit: 5,
 };
 
 #[derive(Debug, Clone)]
-pub(crate) enum Said {
+pub(crate) enum Payload {
     Message(QuorumMessage),
-    Image(Vec<Txn>),
+    Snapshot(Vec<Txn>),
     /// The other side has ended the connection, or it is broken.
-    End,
+    Eof,
 }
 
 /// What survives a crash.
@@ -32,7 +32,7 @@ pub(crate) enum Said {
 pub(crate) struct Disk {
     pub(crate) accepted_epoch: u32,
     pub(crate) current_epoch: u32,
-    pub(crate) is_blank: bool,
+    pub(crate) may_have_lost_log: bool,
     /// A snapshot, and up to which transaction it goes.
     pub(crate) snapshot: (Zxid, Vec<Txn>),
     /// What comes behind it.
@@ -40,11 +40,11 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    fn execute(&mut self, write: Write, image: &[Txn]) {
+    fn apply(&mut self, write: Write, snapshot: &[Txn]) {
         match write {
             Write::AcceptedEpoch(epoch) => self.accepted_epoch = epoch,
             Write::CurrentEpoch(epoch) => self.current_epoch = epoch,
-            Write::MayHaveLostLog(is_blank) => self.is_blank = is_blank,
+            Write::MayHaveLostLog(may_have_lost_log) => self.may_have_lost_log = may_have_lost_log,
             Write::Append(txn) => self.log.push(txn),
             Write::Truncate(Zxid(0)) => {
                 self.snapshot = Default::default();
@@ -59,7 +59,7 @@ impl Disk {
                 self.log.retain(|txn| txn.zxid <= last);
             }
             Write::InstallSnapshot(last) => {
-                self.snapshot = (last, image.to_vec());
+                self.snapshot = (last, snapshot.to_vec());
                 self.log.clear();
                 self.current_epoch = self.current_epoch.max(last.epoch());
             }
@@ -81,23 +81,26 @@ impl Disk {
     }
 
     /// The beginning of the log is replaced by a snapshot.
-    pub(crate) fn forget(&mut self, count: usize) {
-        let forgotten: Vec<_> = self.log.drain(..count).collect();
-        if let Some(last) = forgotten.last() {
+    pub(crate) fn compact(&mut self, count: usize) {
+        let compacted: Vec<_> = self.log.drain(..count).collect();
+        if let Some(last) = compacted.last() {
             self.snapshot.0 = last.zxid;
         }
-        self.snapshot.1.extend(forgotten);
+        self.snapshot.1.extend(compacted);
     }
 
     /// The transaction at or before `after`, and some behind it.
-    fn read(&self, after: Zxid, most: usize) -> Option<(Zxid, Vec<Txn>)> {
+    fn read(&self, after: Zxid, max_count: usize) -> Option<(Zxid, Vec<Txn>)> {
         if after < self.snapshot.0 {
             return None;
         }
-        let place = self.log.partition_point(|txn| txn.zxid <= after);
-        let floor = place.checked_sub(1).map(|at| self.log[at].zxid);
-        let txns = self.log[place..].iter().take(most);
-        Some((floor.unwrap_or(self.snapshot.0), txns.cloned().collect()))
+        let position = self.log.partition_point(|txn| txn.zxid <= after);
+        let base_zxid = position.checked_sub(1).map(|index| self.log[index].zxid);
+        let txns = self.log[position..].iter().take(max_count);
+        Some((
+            base_zxid.unwrap_or(self.snapshot.0),
+            txns.cloned().collect(),
+        ))
     }
 }
 
@@ -106,19 +109,19 @@ pub(crate) struct Server {
     pub(crate) id: ServerId,
     pub(crate) member: Option<Member>,
     /// Others take it for a member of Apache ZooKeeper.
-    pub(crate) is_foreign: bool,
+    pub(crate) is_apache: bool,
     /// Its process stands still: it hears nothing, and does not know what time it is.
-    pub(crate) is_stopped: bool,
+    pub(crate) is_paused: bool,
     /// How often it has crashed.
-    life: u32,
+    incarnation: u32,
     /// Its connections, and where what it says there goes.
-    links: BTreeMap<QuorumConnId, u64>,
+    conns: BTreeMap<QuorumConnId, u64>,
     pub(crate) disk: Disk,
     pub(crate) writes: VecDeque<(Ticket, Write, Vec<Txn>)>,
     /// What the replica has.
     pub(crate) replica: Vec<Txn>,
     /// The image that was read last.
-    pub(crate) image: Vec<Txn>,
+    pub(crate) received_snapshot: Vec<Txn>,
     pub(crate) clients: Clients,
     /// Parts of the log that learners lack.
     reads: VecDeque<(QuorumConnId, Zxid)>,
@@ -129,14 +132,14 @@ impl Server {
         Self {
             id,
             member: None,
-            is_foreign: false,
-            is_stopped: false,
-            life: 0,
-            links: BTreeMap::new(),
+            is_apache: false,
+            is_paused: false,
+            incarnation: 0,
+            conns: BTreeMap::new(),
             disk: Disk::default(),
             writes: VecDeque::new(),
             replica: Vec::new(),
-            image: Vec::new(),
+            received_snapshot: Vec::new(),
             clients: Clients::default(),
             reads: VecDeque::new(),
         }
@@ -147,31 +150,31 @@ impl Server {
 #[derive(Debug)]
 pub(crate) struct Pipe {
     pub(crate) to: usize,
-    life: u32,
-    link: QuorumConnId,
-    pub(crate) said: VecDeque<Said>,
+    incarnation: u32,
+    conn_id: QuorumConnId,
+    pub(crate) queue: VecDeque<Payload>,
 }
 
 #[derive(Debug)]
 pub(crate) struct World {
-    pub(crate) random: fastrand::Rng,
+    pub(crate) rng: fastrand::Rng,
     /// Attempts to connect may fail.
-    is_rough: bool,
+    random_faults: bool,
     pub(crate) now: Duration,
     pub(crate) voters: usize,
     pub(crate) servers: Vec<Server>,
     pub(crate) pipes: BTreeMap<u64, Pipe>,
-    opened: u64,
+    last_pipe_id: u64,
     pub(crate) votes: BTreeMap<(usize, usize), Notification>,
-    pub(crate) cut: BTreeMap<(usize, usize), bool>,
+    pub(crate) partitions: BTreeMap<(usize, usize), bool>,
     /// What any replica has got, and so all must get.
     pub(crate) committed: Vec<Txn>,
     /// How many clients have asked for something, and how many sessions were said to have been heard from.
     pub(crate) requests: i32,
     pub(crate) touched: usize,
-    pub(crate) limits: Timeouts,
+    pub(crate) timeouts: Timeouts,
     /// The last counter of each epoch.
-    pub(crate) last_counter: u32,
+    pub(crate) max_zxid_counter: u32,
     /// What was said and done, and when.
     pub(crate) transcript: Vec<(Duration, String)>,
 }
@@ -179,493 +182,501 @@ pub(crate) struct World {
 impl World {
     /// Servers of any number, to which anything may happen.
     pub(crate) fn new(seed: u64) -> Self {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let voters = if random.bool() { 3 } else { 5 };
-        let observers = random.usize(..2);
-        let mut world = Self::with(random, voters, observers);
-        world.is_rough = true;
-        if world.random.bool() {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let voters = if rng.bool() { 3 } else { 5 };
+        let observers = rng.usize(..2);
+        let mut world = Self::with_rng(rng, voters, observers);
+        world.random_faults = true;
+        if world.rng.bool() {
             // Then our members do not wait for it.
-            world.limits.sync_limit = 50;
+            world.timeouts.sync_limit = 50;
         }
-        if world.random.u8(..3) == 0 {
-            world.last_counter = world.random.u32(1..20);
+        if world.rng.u8(..3) == 0 {
+            world.max_zxid_counter = world.rng.u32(1..20);
         }
         for server in &mut world.servers {
-            server.is_foreign = world.random.u8(..3) == 0;
+            server.is_apache = world.rng.u8(..3) == 0;
         }
-        (0..voters + observers).for_each(|at| world.start(at));
+        (0..voters + observers).for_each(|index| world.start(index));
         world
     }
 
     /// Voters to which nothing happens by chance.
-    pub(crate) fn peaceful(voters: usize) -> Self {
-        Self::peaceful_with(voters, LIMITS)
+    pub(crate) fn started(voters: usize) -> Self {
+        Self::started_with(voters, TIMEOUTS)
     }
 
-    pub(crate) fn peaceful_with(voters: usize, limits: Timeouts) -> Self {
-        let mut world = Self::quiet(voters, 0);
-        world.limits = limits;
-        (0..voters).for_each(|at| world.start(at));
+    pub(crate) fn started_with(voters: usize, timeouts: Timeouts) -> Self {
+        let mut world = Self::unstarted(voters, 0);
+        world.timeouts = timeouts;
+        (0..voters).for_each(|index| world.start(index));
         world
     }
 
     /// The same, and nobody has started.
-    pub(crate) fn quiet(voters: usize, observers: usize) -> Self {
-        Self::with(fastrand::Rng::with_seed(0), voters, observers)
+    pub(crate) fn unstarted(voters: usize, observers: usize) -> Self {
+        Self::with_rng(fastrand::Rng::with_seed(0), voters, observers)
     }
 
-    fn with(random: fastrand::Rng, voters: usize, observers: usize) -> Self {
+    fn with_rng(rng: fastrand::Rng, voters: usize, observers: usize) -> Self {
         let ids = (1..).map(ServerId).take(voters + observers);
         Self {
-            random,
-            is_rough: false,
+            rng,
+            random_faults: false,
             now: Duration::ZERO,
             voters,
             servers: ids.map(Server::new).collect(),
             pipes: BTreeMap::new(),
-            opened: 0,
+            last_pipe_id: 0,
             votes: BTreeMap::new(),
-            cut: BTreeMap::new(),
+            partitions: BTreeMap::new(),
             committed: Vec::new(),
             requests: 0,
             touched: 0,
-            limits: LIMITS,
-            last_counter: u32::MAX - 1,
+            timeouts: TIMEOUTS,
+            max_zxid_counter: u32::MAX - 1,
             transcript: Vec::new(),
         }
     }
 
     /// Lets time pass until something holds.
-    pub(crate) fn until<T>(&mut self, holds: impl Fn(&Self) -> Option<T>) -> T {
+    pub(crate) fn run_until<T>(&mut self, condition: impl Fn(&Self) -> Option<T>) -> T {
         let deadline = self.now
-            + self.limits.tick_time * 2 * (self.limits.init_limit + self.limits.sync_limit);
+            + self.timeouts.tick_time * 2 * (self.timeouts.init_limit + self.timeouts.sync_limit);
         loop {
-            if let Some(found) = holds(self) {
-                return found;
+            if let Some(value) = condition(self) {
+                return value;
             }
-            assert!(self.now < deadline, "{}", self.story());
-            self.calm();
+            assert!(self.now < deadline, "{}", self.recent_trace());
+            self.run_step();
         }
     }
 
-    pub(crate) fn note(&mut self, what: String) {
-        self.transcript.push((self.now, what));
+    pub(crate) fn record(&mut self, line: String) {
+        self.transcript.push((self.now, line));
     }
 
     /// The last lines of the transcript.
-    pub(crate) fn story(&self) -> String {
+    pub(crate) fn recent_trace(&self) -> String {
         let from = self.transcript.len().saturating_sub(200);
         let lines = self.transcript[from..].iter();
-        let lines = lines.map(|(now, what)| format!("{:>6} {what}\n", now.as_millis()));
+        let lines = lines.map(|(now, line)| format!("{:>6} {line}\n", now.as_millis()));
         lines.collect()
     }
 
     /// Notes what a member wants, and to whom it says something.
-    fn note_output(&mut self, at: usize, output: &Output) {
+    fn record_output(&mut self, index: usize, output: &Output) {
         if let Output::Send(_, QuorumMessage::Ping(_) | QuorumMessage::Pong(..)) = output {
             return;
         }
-        let peer = |link| {
-            let pipe = self.servers[at].links.get(link)?;
+        let peer = |conn_id| {
+            let pipe = self.servers[index].conns.get(conn_id)?;
             Some(self.pipes.get(pipe)?.to + 1)
         };
         let to = match output {
-            Output::SendNotification(to, said) => Some((to.0 as usize, words::vote(said))),
-            Output::Send(link, _) | Output::SendSnapshot(link) => {
-                peer(link).zip(words::output(output))
+            Output::SendNotification(to, notification) => {
+                Some((to.0 as usize, trace::vote(notification)))
+            }
+            Output::Send(conn_id, _) | Output::SendSnapshot(conn_id) => {
+                peer(conn_id).zip(trace::output(output))
             }
             _ => None,
         };
-        if let Some((to, said)) = to {
-            self.note(format!("{} -> {to}  {said}", at + 1));
-        } else if let Some(done) = words::output(output) {
-            self.note(format!("{}       {done}", at + 1));
+        if let Some((to, line)) = to {
+            self.record(format!("{} -> {to}  {line}", index + 1));
+        } else if let Some(action) = trace::output(output) {
+            self.record(format!("{}       {action}", index + 1));
         }
     }
 
-    pub(crate) fn is_cut(&self, one: usize, other: usize) -> bool {
-        let is_down = |at: usize| self.servers[at].member.is_none();
+    pub(crate) fn is_unreachable(&self, one: usize, other: usize) -> bool {
+        let is_down = |index: usize| self.servers[index].member.is_none();
         is_down(one)
             || is_down(other)
-            || self.cut.get(&(one.min(other), one.max(other))) == Some(&true)
+            || self.partitions.get(&(one.min(other), one.max(other))) == Some(&true)
     }
 
-    pub(crate) fn start(&mut self, at: usize) {
-        let ensemble = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
-        let server = &mut self.servers[at];
+    pub(crate) fn start(&mut self, index: usize) {
+        let config = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
+        let server = &mut self.servers[index];
         let disk = &mut server.disk;
         // Sometimes there is a snapshot, and only the end of the log is kept in memory.
-        if self.is_rough && self.random.u8(..4) == 0 {
-            disk.forget(self.random.usize(..=disk.log.len()));
+        if self.random_faults && self.rng.u8(..4) == 0 {
+            disk.compact(self.rng.usize(..=disk.log.len()));
         }
-        let forgotten = if self.is_rough {
-            self.random.usize(..=disk.log.len())
+        let disk_only = if self.random_faults {
+            self.rng.usize(..=disk.log.len())
         } else {
             0
         };
-        let (before, txns) = disk.log.split_at(forgotten);
-        let found = RecoveredState {
+        let (before, txns) = disk.log.split_at(disk_only);
+        let recovered = RecoveredState {
             accepted_epoch: disk.accepted_epoch,
             current_epoch: disk.current_epoch,
             base_zxid: before.last().map_or(disk.snapshot.0, |txn| txn.zxid),
             txns: txns.to_vec(),
             log_start: disk.snapshot.0,
             has_digest_mismatch: false,
-            may_have_lost_log: disk.is_blank,
+            may_have_lost_log: disk.may_have_lost_log,
         };
         server.replica = disk.replica();
         server.reads.clear();
         let mut member = Member::start(
             self.now,
             server.id,
-            ensemble,
+            config,
             Bytes::new(),
-            self.limits,
-            found,
+            self.timeouts,
+            recovered,
         );
-        member.set_max_zxid_counter(self.last_counter);
+        member.set_max_zxid_counter(self.max_zxid_counter);
         server.member = Some(member);
-        self.note(format!("{} starts", at + 1));
-        self.connect_votes(at);
-        self.run(at);
+        self.record(format!("{} starts", index + 1));
+        self.update_connectivity(index);
+        self.drain_outputs(index);
     }
 
-    pub(crate) fn connect_votes(&mut self, at: usize) {
+    pub(crate) fn update_connectivity(&mut self, index: usize) {
         for other in 0..self.servers.len() {
-            if other != at {
-                let is_up = !self.is_cut(at, other);
-                for (one, other) in [(at, other), (other, at)] {
+            if other != index {
+                let is_up = !self.is_unreachable(index, other);
+                for (one, other) in [(index, other), (other, index)] {
                     let peer = self.servers[other].id;
                     if let Some(member) = &mut self.servers[one].member {
                         member.on_peer_connectivity(self.now, peer, is_up);
                     }
-                    self.run(one);
+                    self.drain_outputs(one);
                 }
             }
         }
     }
 
-    pub(crate) fn crash(&mut self, at: usize) {
-        if self.servers[at].member.take().is_none() {
+    pub(crate) fn crash(&mut self, index: usize) {
+        if self.servers[index].member.take().is_none() {
             return;
         }
-        self.note(format!("{} crashes", at + 1));
+        self.record(format!("{} crashes", index + 1));
         // Any part of what was on its way to the disk may have come there.
-        let written = self.random.usize(..=self.servers[at].writes.len());
-        let server = &mut self.servers[at];
-        for (_, write, image) in server.writes.drain(..).take(written) {
-            server.disk.execute(write, &image);
+        let written = self.rng.usize(..=self.servers[index].writes.len());
+        let server = &mut self.servers[index];
+        for (_, write, snapshot) in server.writes.drain(..).take(written) {
+            server.disk.apply(write, &snapshot);
         }
         server.clients = Clients::default();
-        self.servers[at].life += 1;
-        self.servers[at].is_stopped = false;
-        for pipe in std::mem::take(&mut self.servers[at].links).into_values() {
-            self.end(pipe);
+        self.servers[index].incarnation += 1;
+        self.servers[index].is_paused = false;
+        for pipe in std::mem::take(&mut self.servers[index].conns).into_values() {
+            self.close_pipe(pipe);
         }
-        self.connect_votes(at);
+        self.update_connectivity(index);
     }
 
     /// What was said arrives, then the end.
-    fn end(&mut self, pipe: u64) {
+    fn close_pipe(&mut self, pipe: u64) {
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
-            pipe.said.push_back(Said::End);
+            pipe.queue.push_back(Payload::Eof);
         }
     }
 
-    pub(crate) fn set_cut(&mut self, one: usize, other: usize, is_cut: bool) {
+    pub(crate) fn set_partitioned(&mut self, one: usize, other: usize, is_partitioned: bool) {
         if one == other {
             return;
         }
-        self.cut.insert((one.min(other), one.max(other)), is_cut);
-        if is_cut {
+        self.partitions
+            .insert((one.min(other), one.max(other)), is_partitioned);
+        if is_partitioned {
             // What was on its way is lost, and the servers learn of it at some time.
-            for (at, peer) in [(one, other), (other, one)] {
-                for pipe in self.servers[at].links.values() {
+            for (index, peer) in [(one, other), (other, one)] {
+                for pipe in self.servers[index].conns.values() {
                     if let Some(pipe) = self.pipes.get_mut(pipe)
                         && pipe.to == peer
                     {
-                        pipe.said = VecDeque::from([Said::End]);
+                        pipe.queue = VecDeque::from([Payload::Eof]);
                     }
                 }
             }
         }
-        self.connect_votes(one);
+        self.update_connectivity(one);
     }
 
     /// Does what a member wants.
-    pub(crate) fn run(&mut self, at: usize) {
-        while let Some(output) = self.servers[at]
+    pub(crate) fn drain_outputs(&mut self, index: usize) {
+        while let Some(output) = self.servers[index]
             .member
             .as_mut()
             .and_then(Member::poll_output)
         {
-            self.note_output(at, &output);
+            self.record_output(index, &output);
             match output {
-                Output::SendNotification(to, said) => {
+                Output::SendNotification(to, notification) => {
                     let to = usize::try_from(to.0 - 1).unwrap();
-                    self.votes.insert((at, to), said);
+                    self.votes.insert((index, to), notification);
                 }
-                Output::Connect(link, leader) => {
+                Output::Connect(conn_id, leader) => {
                     let leader = usize::try_from(leader.0 - 1).unwrap();
-                    self.dial(at, link, leader);
+                    self.connect(index, conn_id, leader);
                 }
-                Output::Send(link, message) => {
-                    self.say(at, link, Said::Message(message));
+                Output::Send(conn_id, message) => {
+                    self.send(index, conn_id, Payload::Message(message));
                 }
-                Output::SendSnapshot(link) => {
-                    let image = self.servers[at].replica.clone();
-                    self.say(at, link, Said::Image(image));
+                Output::SendSnapshot(conn_id) => {
+                    let snapshot = self.servers[index].replica.clone();
+                    self.send(index, conn_id, Payload::Snapshot(snapshot));
                 }
-                Output::ReadLog(link, after, _) => self.servers[at].reads.push_back((link, after)),
-                Output::Close(link) => {
-                    if let Some(pipe) = self.servers[at].links.remove(&link) {
-                        self.end(pipe);
+                Output::ReadLog(conn_id, after, _) => {
+                    self.servers[index].reads.push_back((conn_id, after))
+                }
+                Output::Close(conn_id) => {
+                    if let Some(pipe) = self.servers[index].conns.remove(&conn_id) {
+                        self.close_pipe(pipe);
                     }
                 }
                 Output::Write(ticket, write) => {
-                    let server = &mut self.servers[at];
-                    let image = match write {
-                        Write::InstallSnapshot(_) => server.image.clone(),
+                    let server = &mut self.servers[index];
+                    let snapshot = match write {
+                        Write::InstallSnapshot(_) => server.received_snapshot.clone(),
                         _ => Vec::new(),
                     };
-                    server.writes.push_back((ticket, write, image));
+                    server.writes.push_back((ticket, write, snapshot));
                 }
-                Output::Deliver(txn) => self.deliver(at, txn),
+                Output::Deliver(txn) => self.deliver(index, txn),
                 Output::Rebuild => {
-                    let server = &mut self.servers[at];
+                    let server = &mut self.servers[index];
                     let mut disk = server.disk.clone();
-                    for (_, write, image) in server.writes.clone() {
-                        disk.execute(write, &image);
+                    for (_, write, snapshot) in server.writes.clone() {
+                        disk.apply(write, &snapshot);
                     }
                     server.replica = disk.replica();
                 }
                 Output::InstallSnapshot => {
-                    self.servers[at].replica = self.servers[at].image.clone()
+                    self.servers[index].replica = self.servers[index].received_snapshot.clone()
                 }
                 Output::RoleEnded(_) => {}
                 Output::Role(role) => {
-                    self.servers[at].clients.start_anew();
+                    self.servers[index].clients.reset();
                     if role != Role::Looking {
-                        self.give_up_writes(at);
+                        self.mark_lost_writes(index);
                     }
                 }
                 Output::Prepare { from, request } => {
-                    let asked = &mut self.servers[at].clients.asked;
-                    asked.push_back((from, request));
+                    let to_prepare = &mut self.servers[index].clients.to_prepare;
+                    to_prepare.push_back((from, request));
                 }
-                Output::Synced(token) => self.answer_sync(at, token),
-                Output::Revalidate(from, session) => self.answer_question(at, from, session.id),
-                Output::Revalidated(session, lives) => self.answer_session(at, session, lives),
-                Output::Touched(touched) => self.hear_of(at, &touched),
+                Output::Synced(token) => self.on_synced(index, token),
+                Output::Revalidate(from, session) => self.on_revalidate(index, from, session.id),
+                Output::Revalidated(session, is_valid) => {
+                    self.on_revalidated(index, session, is_valid)
+                }
+                Output::Touched(touched) => self.on_touched(index, &touched),
             }
         }
     }
 
-    fn say(&mut self, at: usize, link: QuorumConnId, mut said: Said) {
-        if let Said::Message(
-            QuorumMessage::FollowerInfo(
-                _,
-                LearnerInfo {
-                    extension: more, ..
-                },
-            )
-            | QuorumMessage::ObserverInfo(
-                _,
-                LearnerInfo {
-                    extension: more, ..
-                },
-            )
-            | QuorumMessage::LeaderInfo(.., more),
-        ) = &mut said
-            && self.servers[at].is_foreign
+    fn send(&mut self, index: usize, conn_id: QuorumConnId, mut payload: Payload) {
+        if let Payload::Message(
+            QuorumMessage::FollowerInfo(_, LearnerInfo { extension, .. })
+            | QuorumMessage::ObserverInfo(_, LearnerInfo { extension, .. })
+            | QuorumMessage::LeaderInfo(.., extension),
+        ) = &mut payload
+            && self.servers[index].is_apache
         {
-            more.clear();
+            extension.clear();
         }
-        if let Some(pipe) = self.servers[at].links.get(&link)
+        if let Some(pipe) = self.servers[index].conns.get(&conn_id)
             && let Some(pipe) = self.pipes.get_mut(pipe)
         {
-            pipe.said.push_back(said);
+            pipe.queue.push_back(payload);
         }
     }
 
-    fn dial(&mut self, at: usize, link: QuorumConnId, leader: usize) {
-        if self.is_cut(at, leader) || self.is_rough && self.random.u8(..10) == 0 {
-            self.tell(at, |member, now| member.on_disconnect(now, link));
+    fn connect(&mut self, index: usize, conn_id: QuorumConnId, leader: usize) {
+        if self.is_unreachable(index, leader) || self.random_faults && self.rng.u8(..10) == 0 {
+            self.with_member(index, |member, now| member.on_disconnect(now, conn_id));
             return;
         }
         let back = self.servers[leader].member.as_mut().unwrap().next_conn_id();
-        for ((from, link), (to, back)) in
-            [((at, link), (leader, back)), ((leader, back), (at, link))]
-        {
-            self.opened += 1;
+        for ((from, conn_id), (to, back)) in [
+            ((index, conn_id), (leader, back)),
+            ((leader, back), (index, conn_id)),
+        ] {
+            self.last_pipe_id += 1;
             let pipe = Pipe {
                 to,
-                life: self.servers[to].life,
-                link: back,
-                said: VecDeque::new(),
+                incarnation: self.servers[to].incarnation,
+                conn_id: back,
+                queue: VecDeque::new(),
             };
-            self.pipes.insert(self.opened, pipe);
-            self.servers[from].links.insert(link, self.opened);
+            self.pipes.insert(self.last_pipe_id, pipe);
+            self.servers[from].conns.insert(conn_id, self.last_pipe_id);
         }
-        self.tell(leader, |member, now| member.on_connect(now, back));
-        self.tell(at, |member, now| member.on_connect(now, link));
+        self.with_member(leader, |member, now| member.on_connect(now, back));
+        self.with_member(index, |member, now| member.on_connect(now, conn_id));
     }
 
     /// Something happens at a member, if it runs.
-    pub(crate) fn tell(&mut self, at: usize, what: impl FnOnce(&mut Member, Duration)) {
-        if let Some(member) = &mut self.servers[at].member {
-            what(member, self.now);
-            self.run(at);
+    pub(crate) fn with_member(&mut self, index: usize, event: impl FnOnce(&mut Member, Duration)) {
+        if let Some(member) = &mut self.servers[index].member {
+            event(member, self.now);
+            self.drain_outputs(index);
         }
     }
 
-    pub(crate) fn deliver(&mut self, at: usize, txn: Txn) {
-        self.answer_write(at, &txn);
-        let server = &mut self.servers[at];
+    pub(crate) fn deliver(&mut self, index: usize, txn: Txn) {
+        self.on_write_delivered(index, &txn);
+        let server = &mut self.servers[index];
         server.replica.push(txn);
-        for (place, txn) in server.replica.iter().enumerate() {
-            match self.committed.get(place) {
-                Some(committed) => assert_eq!(committed, txn, "{} differs at {place}", at + 1),
+        for (position, txn) in server.replica.iter().enumerate() {
+            match self.committed.get(position) {
+                Some(committed) => {
+                    assert_eq!(committed, txn, "{} differs at {position}", index + 1)
+                }
                 None => self.committed.push(txn.clone()),
             }
         }
     }
 
     /// Something that was said on a connection arrives; false if nothing is on its way.
-    pub(crate) fn arrive(&mut self, number: u64) -> bool {
-        let Some(pipe) = self.pipes.get_mut(&number) else {
+    pub(crate) fn deliver_next(&mut self, pipe_id: u64) -> bool {
+        let Some(pipe) = self.pipes.get_mut(&pipe_id) else {
             return false;
         };
-        let (to, link) = (pipe.to, pipe.link);
-        if self.servers[to].is_stopped {
+        let (to, conn_id) = (pipe.to, pipe.conn_id);
+        if self.servers[to].is_paused {
             return false;
         }
-        let is_gone =
-            pipe.life != self.servers[to].life || !self.servers[to].links.contains_key(&link);
-        let said = if is_gone { None } else { pipe.said.pop_front() };
-        match said {
-            None if is_gone => {
-                self.pipes.remove(&number);
+        let is_closed = pipe.incarnation != self.servers[to].incarnation
+            || !self.servers[to].conns.contains_key(&conn_id);
+        let payload = if is_closed {
+            None
+        } else {
+            pipe.queue.pop_front()
+        };
+        match payload {
+            None if is_closed => {
+                self.pipes.remove(&pipe_id);
             }
             None => return false,
-            Some(Said::Message(message)) => {
-                self.tell(to, |member, now| member.on_message(now, link, message));
+            Some(Payload::Message(message)) => {
+                self.with_member(to, |member, now| member.on_message(now, conn_id, message));
             }
-            Some(Said::Image(image)) => {
-                self.servers[to].image = image;
+            Some(Payload::Snapshot(snapshot)) => {
+                self.servers[to].received_snapshot = snapshot;
                 // The sender went on meanwhile, and gives the rest now.
-                let back = self.servers[to].links.get(&link);
+                let back = self.servers[to].conns.get(&conn_id);
                 if let Some(back) = back.and_then(|back| self.pipes.get(back))
-                    && back.life == self.servers[back.to].life
+                    && back.incarnation == self.servers[back.to].incarnation
                 {
-                    let (sender, link) = (back.to, back.link);
-                    self.tell(sender, |member, now| member.on_snapshot_sent(now, link));
+                    let (sender, conn_id) = (back.to, back.conn_id);
+                    self.with_member(sender, |member, now| member.on_snapshot_sent(now, conn_id));
                 }
-                self.tell(to, |member, now| {
-                    member.on_snapshot_received(now, link);
+                self.with_member(to, |member, now| {
+                    member.on_snapshot_received(now, conn_id);
                 });
             }
-            Some(Said::End) => {
-                self.pipes.remove(&number);
-                self.servers[to].links.remove(&link);
-                self.tell(to, |member, now| member.on_disconnect(now, link));
+            Some(Payload::Eof) => {
+                self.pipes.remove(&pipe_id);
+                self.servers[to].conns.remove(&conn_id);
+                self.with_member(to, |member, now| member.on_disconnect(now, conn_id));
             }
         }
         true
     }
 
-    pub(crate) fn vote(&mut self, from: usize, to: usize) {
-        if !self.servers[to].is_stopped
-            && let Some(said) = self.votes.remove(&(from, to))
-            && !self.is_cut(from, to)
+    pub(crate) fn deliver_vote(&mut self, from: usize, to: usize) {
+        if !self.servers[to].is_paused
+            && let Some(notification) = self.votes.remove(&(from, to))
+            && !self.is_unreachable(from, to)
         {
             let sender = self.servers[from].id;
             let member = self.servers[to].member.as_mut().unwrap();
-            member.on_notification(self.now, sender, &said);
-            self.run(to);
+            member.on_notification(self.now, sender, &notification);
+            self.drain_outputs(to);
         }
     }
 
     /// The disk has written some of what it was given.
-    pub(crate) fn write(&mut self, at: usize, most: usize) {
-        let server = &mut self.servers[at];
-        let count = most.min(server.writes.len());
+    pub(crate) fn complete_writes(&mut self, index: usize, max_count: usize) {
+        let server = &mut self.servers[index];
+        let count = max_count.min(server.writes.len());
         let mut last = None;
-        for (ticket, write, image) in server.writes.drain(..count) {
-            server.disk.execute(write, &image);
+        for (ticket, write, snapshot) in server.writes.drain(..count) {
+            server.disk.apply(write, &snapshot);
             last = Some(ticket);
         }
         if let (Some(member), Some(ticket)) = (&mut server.member, last) {
             member.on_persisted(self.now, ticket);
-            self.run(at);
+            self.drain_outputs(index);
         }
     }
 
-    pub(crate) fn pass(&mut self, time: Duration) {
+    pub(crate) fn advance(&mut self, time: Duration) {
         self.now += time;
-        for at in 0..self.servers.len() {
-            let is_stopped = self.servers[at].is_stopped;
-            if let Some(member) = &mut self.servers[at].member
-                && !is_stopped
+        for index in 0..self.servers.len() {
+            let is_paused = self.servers[index].is_paused;
+            if let Some(member) = &mut self.servers[index].member
+                && !is_paused
                 && member
                     .next_deadline()
-                    .is_some_and(|wakes| wakes <= self.now)
+                    .is_some_and(|deadline| deadline <= self.now)
             {
                 member.tick(self.now);
-                self.run(at);
+                self.drain_outputs(index);
             }
         }
     }
 
     /// A part of the log is read for a learner.
-    pub(crate) fn read(&mut self, at: usize) {
-        let is_rough = self.is_rough && self.random.u8(..10) == 0;
-        let most = self.random.usize(1..5);
-        let server = &mut self.servers[at];
-        if let Some((link, after)) = server.reads.pop_front() {
-            let found = server.disk.read(after, most).filter(|_| !is_rough);
-            self.tell(at, |member, now| match found {
-                Some((floor, txns)) => member.on_log_read(now, link, floor, txns),
-                None => member.on_log_unavailable(now, link),
+    pub(crate) fn complete_read(&mut self, index: usize) {
+        let read_fails = self.random_faults && self.rng.u8(..10) == 0;
+        let max_count = self.rng.usize(1..5);
+        let server = &mut self.servers[index];
+        if let Some((conn_id, after)) = server.reads.pop_front() {
+            let chunk = server.disk.read(after, max_count).filter(|_| !read_fails);
+            self.with_member(index, |member, now| match chunk {
+                Some((base_zxid, txns)) => member.on_log_read(now, conn_id, base_zxid, txns),
+                None => member.on_log_unavailable(now, conn_id),
             });
         }
     }
 
-    pub(crate) fn role(&self, at: usize) -> Role {
-        let member = self.servers[at].member.as_ref();
+    pub(crate) fn role(&self, index: usize) -> Role {
+        let member = self.servers[index].member.as_ref();
         member.map_or(Role::Looking, Member::role)
     }
 
-    pub(crate) fn propose(&mut self, at: usize, txn: Txn) {
-        let member = self.servers[at].member.as_mut().unwrap();
+    pub(crate) fn propose(&mut self, index: usize, txn: Txn) {
+        let member = self.servers[index].member.as_mut().unwrap();
         assert!(member.propose(txn));
-        self.run(at);
+        self.drain_outputs(index);
     }
 
     /// A leader has something to write itself.
-    pub(crate) fn propose_own(&mut self, at: usize) {
-        if let Some(zxid) = self.servers[at].member.as_ref().and_then(Member::next_zxid) {
-            self.propose(at, txn(zxid, SessionId(0), Xid(0)));
+    pub(crate) fn propose_internal(&mut self, index: usize) {
+        if let Some(zxid) = self.servers[index]
+            .member
+            .as_ref()
+            .and_then(Member::next_zxid)
+        {
+            self.propose(index, txn(zxid, SessionId(0), Xid(0)));
         }
     }
 
     /// Everything that is on its way comes, and time passes.
-    pub(crate) fn calm(&mut self) {
+    pub(crate) fn run_step(&mut self) {
         let count = self.servers.len();
         for from in 0..count {
-            (0..count).for_each(|to| self.vote(from, to));
-            if !self.servers[from].is_stopped {
-                self.write(from, usize::MAX);
+            (0..count).for_each(|to| self.deliver_vote(from, to));
+            if !self.servers[from].is_paused {
+                self.complete_writes(from, usize::MAX);
                 self.prepare(from);
                 while !self.servers[from].reads.is_empty() {
-                    self.read(from);
+                    self.complete_read(from);
                 }
             }
         }
         for pipe in self.pipes.keys().copied().collect::<Vec<_>>() {
-            while self.arrive(pipe) {}
+            while self.deliver_next(pipe) {}
         }
-        self.pass(Duration::from_millis(10));
+        self.advance(Duration::from_millis(10));
     }
 }

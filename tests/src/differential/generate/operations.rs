@@ -14,8 +14,8 @@ use crate::differential::step::Op;
 
 impl Generator {
     pub(super) fn create(&mut self) -> Op {
-        let ttl = self.chance(12);
-        if ttl {
+        let use_ttl = self.chance(12);
+        if use_ttl {
             return Op::new(
                 OpCode::CREATE_TTL,
                 Request::CreateTtl(self.create_ttl_body(true)),
@@ -46,10 +46,14 @@ impl Generator {
             self.make_sequential_prefix(&mut path);
         }
         let acl = self.acl(&path);
-        let null = self.chance(1) && self.chance(50);
+        let is_null_path = self.chance(1) && self.chance(50);
         let data = self.data();
         CreateRequest {
-            path: if null { Ustring::null() } else { path.into() },
+            path: if is_null_path {
+                Ustring::null()
+            } else {
+                path.into()
+            },
             data,
             acl,
             flags,

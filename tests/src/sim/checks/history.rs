@@ -333,12 +333,12 @@ impl History {
         };
         let versions = self.nodes.entry(path.into()).or_default();
         versions.push((zxid, Some(node)));
-        let none = Children {
+        let no_children = Children {
             pzxid: zxid,
             ..Children::default()
         };
         let children = self.children.entry(path.into()).or_default();
-        children.push((zxid, none));
+        children.push((zxid, no_children));
         self.update_children(zxid, path, |children, name_hash| {
             children.count += 1;
             children.name_hash_sum = children.name_hash_sum.wrapping_add(name_hash);

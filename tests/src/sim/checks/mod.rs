@@ -101,7 +101,7 @@ impl Checks {
     pub fn check_final(&mut self, world: &mut World) -> Result<(), String> {
         self.check(world)?;
         let last = self.history.last_zxid();
-        let mut first = None;
+        let mut first_acl_digest = None;
         for member in 0..world.members() {
             let Some(engine) = world.engine(member) else {
                 return Err(format!("I11: member {member} does not run"));
@@ -117,7 +117,7 @@ impl Checks {
                     "I7: at the end member {member} has another tree than its history makes: {reason}"
                 )
             })?;
-            if *first.get_or_insert(acl_digest) != acl_digest {
+            if *first_acl_digest.get_or_insert(acl_digest) != acl_digest {
                 return Err(format!(
                     "I7: member {member} has other access lists than others"
                 ));

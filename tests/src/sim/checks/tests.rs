@@ -145,10 +145,12 @@ fn i3_detects_txn_that_no_leader_proposed() {
 #[test]
 fn i3_detects_request_committed_twice() {
     let mut history = History::default();
-    let nothing = Txn::Error(ErrorCode::NO_NODE);
-    history.push(zx(1, 1), &txn(zx(1, 1), 5, &nothing)).unwrap();
-    assert_violation(history.push(zx(1, 2), &txn(zx(1, 2), 5, &nothing)), "I3");
-    assert_violation(history.push(zx(1, 1), &txn(zx(1, 1), 6, &nothing)), "I3");
+    let error_txn = Txn::Error(ErrorCode::NO_NODE);
+    history
+        .push(zx(1, 1), &txn(zx(1, 1), 5, &error_txn))
+        .unwrap();
+    assert_violation(history.push(zx(1, 2), &txn(zx(1, 2), 5, &error_txn)), "I3");
+    assert_violation(history.push(zx(1, 1), &txn(zx(1, 1), 6, &error_txn)), "I3");
 }
 
 #[test]
@@ -309,8 +311,8 @@ fn history(txns: &[Txn<'_>]) -> Result<History, String> {
     let mut history = History::default();
     let create_session = Txn::CreateSession { timeout: 1000 };
     for (zxid, next) in (1..).zip([&create_session].into_iter().chain(txns)) {
-        let number = i32::try_from(zxid).expect("a short story");
-        history.push(zx(1, zxid), &txn(zx(1, zxid), number, next))?;
+        let cxid = i32::try_from(zxid).expect("a short story");
+        history.push(zx(1, zxid), &txn(zx(1, zxid), cxid, next))?;
     }
     Ok(history)
 }
@@ -363,7 +365,7 @@ fn check_client(
     checker.observe(Observation::Connected(SESSION));
     observations
         .into_iter()
-        .for_each(|observations| checker.observe(observations));
+        .for_each(|observation| checker.observe(observation));
     checker.check_final(history)
 }
 

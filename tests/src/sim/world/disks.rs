@@ -74,19 +74,19 @@ impl World {
         member: MemberIndex,
         incarnation: u64,
         ticket: Ticket,
-        queue_write: Write,
+        write: Write,
     ) {
         let bug = self.bug;
         let Some(running) = self.running(member, incarnation) else {
             return;
         };
-        if matches!(queue_write, Write::Truncate(_) | Write::InstallSnapshot(_)) {
+        if matches!(write, Write::Truncate(_) | Write::InstallSnapshot(_)) {
             // It would mix two states.
             running.snapshot = None;
         }
         match bug {
-            Some(bug) => self.queue_write_with_bug(bug, member, ticket, queue_write),
-            None => running.jobs.push_back(DiskJob::Write(ticket, queue_write)),
+            Some(bug) => self.queue_write_with_bug(bug, member, ticket, write),
+            None => running.jobs.push_back(DiskJob::Write(ticket, write)),
         }
     }
 

@@ -222,14 +222,15 @@ impl World {
     pub fn start(&mut self, member: usize) {
         let voters = self.hosts.iter().filter(|host| host.is_voter);
         let voters: Vec<_> = voters.map(|host| host.id).collect();
-        let session_start = self.rng.u64(..);
+        let session_id_seed = self.rng.u64(..);
         let (disk, fsync_enabled) = self.startup_disk(member);
         let host = &mut self.hosts[member];
         assert!(host.running.is_none(), "it runs already");
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
-        let running = match RunningMember::start(host.id, &voters, disk, self.now, session_start) {
+        let running = match RunningMember::start(host.id, &voters, disk, self.now, session_id_seed)
+        {
             Ok(running) => running,
             Err(error) => {
                 let crash = host.pending_crash.take();
@@ -283,24 +284,24 @@ impl World {
     }
 
     /// A member's process stands still for a while. Whatever is sent to it waits.
-    pub fn pause(&mut self, member: usize, time: Duration) {
-        self.paused += time;
+    pub fn pause(&mut self, member: usize, duration: Duration) {
+        self.paused += duration;
         let until = &mut self.hosts[member].paused_until;
-        *until = (self.now + time).max(*until);
+        *until = (self.now + duration).max(*until);
         let until = *until;
         self.schedule_at(until, Event::Resume(member));
         self.recorder.trace(self.now, || {
-            format!("member {member} stands still for {time:?}")
+            format!("member {member} stands still for {duration:?}")
         });
     }
 
     /// Does what happens next. False if nothing ever will.
     pub fn step(&mut self) -> bool {
-        let Some(Reverse((time, number))) = self.events.pop() else {
+        let Some(Reverse((time, event_id))) = self.events.pop() else {
             return false;
         };
         self.now = self.now.max(time);
-        let event = self.pending.remove(&number).expect("it is pending");
+        let event = self.pending.remove(&event_id).expect("it is pending");
         match self.paused_target(&event) {
             Some(member) => self.hosts[member].deferred.push_back(event),
             None => self.dispatch(event),

@@ -52,9 +52,9 @@ impl World {
     fn send(&mut self, from: MemberIndex, to: MemberIndex, event: Event) {
         let delay = Duration::from_micros(self.rng.u64(50..2000));
         let last = self.network.arrivals.entry((from, to)).or_default();
-        let arrives = (self.now + delay).max(*last);
-        *last = arrives;
-        self.schedule_at(arrives, event);
+        let arrival = (self.now + delay).max(*last);
+        *last = arrival;
+        self.schedule_at(arrival, event);
     }
 
     fn send_event(&mut self, from: MemberIndex, to: MemberIndex, event: PeerEvent) {

@@ -15,15 +15,15 @@ use serde_json::{Value, json};
 /// What the null server answers every read with.
 const DATA_LEN: usize = 1024;
 /// Runs, but does not count.
-const WARM: Duration = Duration::from_millis(300);
+const WARM_UP: Duration = Duration::from_millis(300);
 /// One latency of so many is kept when many requests are in flight.
-const KEPT_OF: u64 = 64;
+const LATENCY_SAMPLE_INTERVAL: u64 = 64;
 
-type Failed = Box<dyn Error>;
+type BoxError = Box<dyn Error>;
 
 /// What all tasks count together.
 #[derive(Default)]
-struct Counts {
+struct Stats {
     ops: Cell<u64>,
     latencies: RefCell<Vec<Duration>>,
 }
@@ -31,41 +31,41 @@ struct Counts {
 /// Runs the tasks inside a `LocalSet`; rate, CPU of this thread, median latency and resident memory.
 pub(crate) async fn load(
     window: usize,
-    measured: Duration,
-    get: impl AsyncFn() -> Result<usize, Failed> + 'static,
-) -> Result<Value, Failed> {
-    let counts = Rc::new(Counts::default());
+    duration: Duration,
+    get: impl AsyncFn() -> Result<usize, BoxError> + 'static,
+) -> Result<Value, BoxError> {
+    let stats = Rc::new(Stats::default());
     let get = Rc::new(get);
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut tasks = Vec::new();
     for _ in 0..window {
-        let (counts, get) = (Rc::clone(&counts), Rc::clone(&get));
+        let (stats, get) = (Rc::clone(&stats), Rc::clone(&get));
         tasks.push(tokio::task::spawn_local(async move {
             loop {
                 let sent = Instant::now();
-                if sent - begun >= WARM + measured {
+                if sent - start >= WARM_UP + duration {
                     return Ok(());
                 }
                 let len = get().await.map_err(|error| error.to_string())?;
                 if len != DATA_LEN {
                     return Err(format!("a node of {DATA_LEN} bytes came with {len}"));
                 }
-                if sent - begun >= WARM {
-                    counts.ops.set(counts.ops.get() + 1);
-                    if window == 1 || counts.ops.get().is_multiple_of(KEPT_OF) {
-                        counts.latencies.borrow_mut().push(sent.elapsed());
+                if sent - start >= WARM_UP {
+                    stats.ops.set(stats.ops.get() + 1);
+                    if window == 1 || stats.ops.get().is_multiple_of(LATENCY_SAMPLE_INTERVAL) {
+                        stats.latencies.borrow_mut().push(sent.elapsed());
                     }
                 }
             }
         }));
     }
-    tokio::time::sleep(WARM).await;
-    let before = cpu_of_this_thread()?;
+    tokio::time::sleep(WARM_UP).await;
+    let before = thread_cpu_time()?;
     for task in tasks {
         task.await??;
     }
-    let spent = cpu_of_this_thread()?.saturating_sub(before);
-    let mut latencies = counts.latencies.take();
+    let cpu_used = thread_cpu_time()?.saturating_sub(before);
+    let mut latencies = stats.latencies.take();
     latencies.sort();
     let p50 = latencies
         .get(latencies.len() / 2)
@@ -75,16 +75,16 @@ pub(crate) async fn load(
         clippy::cast_precision_loss,
         reason = "the requests of a few seconds are far below 2^52"
     )]
-    let ops = counts.ops.get() as f64;
+    let ops = stats.ops.get() as f64;
     Ok(json!({
-        "rate": ops / measured.as_secs_f64(),
-        "cpu_us": spent.as_secs_f64() * 1e6 / ops,
+        "rate": ops / duration.as_secs_f64(),
+        "cpu_us": cpu_used.as_secs_f64() * 1e6 / ops,
         "p50_us": p50.as_secs_f64() * 1e6,
-        "resident": resident()?,
+        "resident": resident_bytes()?,
     }))
 }
 
-fn cpu_of_this_thread() -> Result<Duration, Failed> {
+fn thread_cpu_time() -> Result<Duration, BoxError> {
     let text = fs::read_to_string("/proc/thread-self/schedstat")?;
     let nanos = text
         .split_whitespace()
@@ -93,7 +93,7 @@ fn cpu_of_this_thread() -> Result<Duration, Failed> {
     Ok(Duration::from_nanos(nanos.parse()?))
 }
 
-fn resident() -> Result<u64, Failed> {
+fn resident_bytes() -> Result<u64, BoxError> {
     let text = fs::read_to_string("/proc/self/status")?;
     let line = text
         .lines()

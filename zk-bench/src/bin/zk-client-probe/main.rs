@@ -24,13 +24,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let figures = LocalSet::new().block_on(&runtime, async {
+    let result = LocalSet::new().block_on(&runtime, async {
         let client = zk_client::Client::connect(addr).await?;
         load(window, seconds, async move || {
             Ok(client.get_data(PATH).await?.data.len())
         })
         .await
     })?;
-    println!("{figures}");
+    println!("{result}");
     Ok(())
 }

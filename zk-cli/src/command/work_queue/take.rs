@@ -89,7 +89,8 @@ impl Take {
                 return Err(not_taken("the client was closed".to_owned()));
             };
             let node = item.node().to_owned();
-            let delivered = finish_gracefully(&mut signals, hand_over(path, item, output)).await;
+            let delivered =
+                finish_gracefully(&mut signals, print_and_ack(path, item, output)).await;
             delivered.unwrap_or_else(|| {
                 let message = format!(
                     "{path}: a signal came before {node} was out of the queue; {IN_DOUBT_MESSAGE}"
@@ -121,7 +122,7 @@ async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<()
 }
 
 /// Prints an item, and takes it out of the queue.
-async fn hand_over(path: &str, item: Delivery, output: &Output) -> Result<(), Failure> {
+async fn print_and_ack(path: &str, item: Delivery, output: &Output) -> Result<(), Failure> {
     let view = view::Item::taken(path, &item);
     let node = item.node().to_owned();
     let to_failure = |error: zk_recipes::Error| {

@@ -117,17 +117,17 @@ mod tests {
 
     #[test]
     fn matches_are_highlighted() {
-        let found = Match::Line {
+        let line_match = Match::Line {
             path: "/a",
             number: 2,
             show_number: true,
             line: b"on off on",
             pattern: Some(&Regex::new("on").unwrap()),
         };
-        assert_eq!(found.text(), b"/a:2:on off on\n");
+        assert_eq!(line_match.text(), b"/a:2:on off on\n");
         let (red, off) = ("\u{1b}[1m\u{1b}[31m", "\u{1b}[0m");
         let expected =
             format!("\u{1b}[35m/a{off}:\u{1b}[32m2{off}:{red}on{off} off {red}on{off}\n");
-        assert_eq!(String::from_utf8(found.colored()).unwrap(), expected);
+        assert_eq!(String::from_utf8(line_match.colored()).unwrap(), expected);
     }
 }

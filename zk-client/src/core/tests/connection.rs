@@ -104,8 +104,8 @@ fn fs_c17_moves_from_read_only_to_writable_server() {
     });
     let first = script.advance_until_connect();
     assert_eq!(script.start_handshake().read_only, Some(true));
-    let fake = SessionId(0x7f);
-    script.receive(&connect_response(fake, T, true));
+    let read_only_session = SessionId(0x7f);
+    script.receive(&connect_response(read_only_session, T, true));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     script.advance(100);
     let [Output::Probe { host }] = script.log[..] else {

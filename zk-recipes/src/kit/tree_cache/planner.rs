@@ -282,8 +282,8 @@ impl ReadPlanner {
     }
 
     /// What a watch tells of a node. Returns whether the tree has changed.
-    pub(crate) fn on_event(&mut self, tree: &mut Tree, on_event: &WatchedEvent) -> bool {
-        let path = on_event.path.as_str();
+    pub(crate) fn on_event(&mut self, tree: &mut Tree, event: &WatchedEvent) -> bool {
+        let path = event.path.as_str();
         let Some(depth) = tree.components(path).map(Iterator::count) else {
             return false;
         };
@@ -292,7 +292,7 @@ impl ReadPlanner {
         }
         // Nothing is below it that would have to go, too.
         let is_kept = self.keep_replaced && depth > 0 && depth == self.max_depth;
-        match on_event.kind {
+        match event.kind {
             EventKind::Deleted if !is_kept => {
                 for node_read in in_flight_reads(&mut self.in_flight, path) {
                     (node_read.is_deleted, node_read.written) = (true, None);
@@ -307,7 +307,7 @@ impl ReadPlanner {
                 let mut is_in_flight = false;
                 for node_read in in_flight_reads(&mut self.in_flight, path) {
                     let first = node_read.written.map_or(self.round, |(_, round)| round);
-                    node_read.written = Some((on_event.zxid.unwrap_or(UNKNOWN_ZXID), first));
+                    node_read.written = Some((event.zxid.unwrap_or(UNKNOWN_ZXID), first));
                     is_in_flight = true;
                 }
                 let parent = tree
@@ -318,7 +318,7 @@ impl ReadPlanner {
                     None => {
                         // One that was there before, and is not known: somebody is about to find it, with all below it.
                         let is_undiscovered =
-                            on_event.kind == EventKind::DataChanged && tree.get(path).is_none();
+                            event.kind == EventKind::DataChanged && tree.get(path).is_none();
                         let earliest = self.outstanding.keys().next().filter(|_| is_undiscovered);
                         let round = earliest.map_or(self.round, |round| self.round.min(*round));
                         self.enqueue(Read::Node(path.to_owned()), round);
@@ -343,8 +343,8 @@ impl ReadPlanner {
     }
 
     /// The answer to the question that was asked first of those that have none. Returns whether the tree has changed.
-    pub(crate) fn on_reply(&mut self, tree: &mut Tree, on_reply: ReadReply) -> bool {
-        match (self.in_flight.pop_front(), on_reply) {
+    pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: ReadReply) -> bool {
+        match (self.in_flight.pop_front(), reply) {
             (Some(InFlight::Nodes(node_reads)), ReadReply::Nodes(found)) => {
                 let data = found.iter().flatten().map(|(_, data)| data.len());
                 self.last_reply_bytes = data.sum();

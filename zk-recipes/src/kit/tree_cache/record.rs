@@ -108,8 +108,8 @@ fn stat_to_fields(stat: &Stat) -> [i64; STAT_FIELDS] {
 }
 
 /// What the numbers are unless something is kept: those of a node that was created and left alone.
-fn default_fields(czxid: i64, ctime: i64, bytes: usize) -> [i64; STAT_FIELDS] {
-    [0, 0, czxid, ctime, czxid, 0, 0, 0, 0, 0, bytes as i64]
+fn default_fields(czxid: i64, ctime: i64, data_len: usize) -> [i64; STAT_FIELDS] {
+    [0, 0, czxid, ctime, czxid, 0, 0, 0, 0, 0, data_len as i64]
 }
 
 fn fields_to_stat(fields: [i64; STAT_FIELDS]) -> Stat {

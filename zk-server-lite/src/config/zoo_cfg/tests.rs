@@ -529,7 +529,7 @@ fn restriction_in_dynamic_config_file_is_not_ignored() {
 }
 
 #[test]
-fn settings_that_restrict_nothing_only_warn() {
+fn non_restrictive_security_settings_only_warn() {
     let readable = tempfile::NamedTempFile::new().unwrap();
     for lines in [
         "secureClientPort=2281",

@@ -518,25 +518,24 @@ impl EventLoop {
     /// From now on there is a connection between quorum ports.
     fn start_quorum_conn(
         &mut self,
-        start_quorum_conn: QuorumConnId,
+        conn_id: QuorumConnId,
         stream: TcpStream,
         handshake: Option<Handshake>,
     ) {
-        self.inbox.push(Incoming::Event(PeerEvent::QuorumConnected(
-            start_quorum_conn,
-        )));
+        self.inbox
+            .push(Incoming::Event(PeerEvent::QuorumConnected(conn_id)));
         let event_tx = self.event_tx.clone();
         // The thread may have ended.
-        let on_closed = move || drop(event_tx.send(TaskEvent::QuorumClosed(start_quorum_conn)));
+        let on_closed = move || drop(event_tx.send(TaskEvent::QuorumClosed(conn_id)));
         let conn = QuorumConn::start(
-            start_quorum_conn,
+            conn_id,
             stream,
             handshake,
             self.config.max_txn_bytes,
             Arc::clone(&self.inbox),
             on_closed,
         );
-        self.quorum_conns.insert(start_quorum_conn, conn);
+        self.quorum_conns.insert(conn_id, conn);
     }
 }
 

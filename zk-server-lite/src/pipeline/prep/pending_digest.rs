@@ -181,12 +181,12 @@ impl PendingDigest {
     }
 
     /// Changes a node's metadata. Its data, which is not known here, need not be gone through again.
-    fn update_stat(&mut self, slot: Slot, path: &str, update_stat: impl FnOnce(&mut StatFields)) {
+    fn update_stat(&mut self, slot: Slot, path: &str, change: impl FnOnce(&mut StatFields)) {
         let Some(mut node) = self.nodes[slot.index()] else {
             return;
         };
         let before = node.stat;
-        update_stat(&mut node.stat);
+        change(&mut node.stat);
         if is_included(path) {
             node.digest ^= stat_crc(&before) ^ stat_crc(&node.stat);
         }

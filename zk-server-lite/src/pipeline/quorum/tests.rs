@@ -37,14 +37,15 @@ impl IsolatedMember {
             preallocate: 0,
             ..LogOptions::default()
         };
-        let dir = MemberStoreOptions {
+        let store_options = MemberStoreOptions {
             data_dir: "/data".into(),
             log,
             extended_types: true,
             ..MemberStoreOptions::default()
         };
         let disk = Arc::new(MemoryDisk::new());
-        let (store, database, recovered) = MemberStore::open(disk, dir).expect("there is nothing");
+        let (store, database, recovered) =
+            MemberStore::open(disk, store_options).expect("there is nothing");
         let timeouts = Timeouts {
             tick_time: Duration::from_secs(2),
             init_limit: 10,

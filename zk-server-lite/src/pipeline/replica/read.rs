@@ -393,15 +393,12 @@ impl ReplyWriter<'_> {
     }
 
     /// A list of texts.
-    fn put_strings<'t>(
-        &mut self,
-        put_strings: impl Iterator<Item = &'t str>,
-    ) -> Result<(), ErrorCode> {
+    fn put_strings<'t>(&mut self, strings: impl Iterator<Item = &'t str>) -> Result<(), ErrorCode> {
         self.check_capacity(4)?;
         let count_offset = self.out.len();
         put_count(self.out, 0);
         let mut count: u32 = 0;
-        for string in put_strings {
+        for string in strings {
             self.check_capacity(4 + string.len())?;
             put_ustring(self.out, Some(string));
             count += 1;

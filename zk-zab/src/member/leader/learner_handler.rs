@@ -84,17 +84,17 @@ impl LearnerHandler {
     }
 
     /// It serves from now on, and answers each ping behind this round.
-    pub(super) fn start_serving(&mut self, now: Duration, round: u64) {
+    pub(super) fn start_serving(&mut self, now: Duration, current_round: u64) {
         self.state = LearnerState::Serving;
         // It may have waited in silence for the others.
         self.last_recv = now;
         self.last_progress = now;
-        self.next_pong_round = round + 1;
+        self.next_pong_round = current_round + 1;
     }
 
     /// It has answered a ping; this round was the last.
-    pub(super) fn on_pong(&mut self, round: u64) {
-        if self.next_pong_round <= round {
+    pub(super) fn on_pong(&mut self, current_round: u64) {
+        if self.next_pong_round <= current_round {
             self.last_pong_round = self.next_pong_round;
             self.next_pong_round += 1;
         }

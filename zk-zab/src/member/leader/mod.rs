@@ -243,10 +243,10 @@ impl Leader {
                         .has_quorum(core, |learner| learner.state >= LearnerState::Identified) =>
                 {
                     // P1
-                    let accepted_epoch =
+                    let accepted_epochs =
                         self.learners.values().map(|learner| learner.accepted_epoch);
-                    let accepted_epoch = accepted_epoch.chain([durable.accepted_epoch]).max();
-                    self.epoch = accepted_epoch.unwrap_or_default().saturating_add(1);
+                    let max_accepted = accepted_epochs.chain([durable.accepted_epoch]).max();
+                    self.epoch = max_accepted.unwrap_or_default().saturating_add(1);
                     core.write(Write::AcceptedEpoch(self.epoch));
                     self.stage = Stage::PersistAcceptedEpoch;
                 }

@@ -46,8 +46,8 @@ impl Outbox {
         self.commits.push_back((zxid, message));
     }
 
-    pub(super) fn push_sync(&mut self, push_sync: PendingSync) {
-        self.syncs.push_back(push_sync);
+    pub(super) fn push_sync(&mut self, sync: PendingSync) {
+        self.syncs.push_back(sync);
     }
 
     /// What to say next, if a quorum has answered this round of pings.

@@ -22,13 +22,8 @@ pub(super) enum PendingRequest {
 }
 
 impl Leader {
-    pub(in super::super) fn submit(
-        &mut self,
-        core: &mut Core,
-        from: QuorumConnId,
-        submit: ClientOp,
-    ) {
-        match submit {
+    pub(in super::super) fn submit(&mut self, core: &mut Core, from: QuorumConnId, op: ClientOp) {
+        match op {
             ClientOp::Request(request) => {
                 // Q1
                 let pending = PendingRequest::Request(from, request.session, request.cxid);

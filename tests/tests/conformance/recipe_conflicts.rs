@@ -1,0 +1,141 @@
+//! Two recipes on one path whose nodes do not wait for each other: the one that comes second is refused, and the first one does not notice.
+
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use zk_client::{Client, CreateMode, OpCode};
+use zk_proto::ZPathBuf;
+use zk_recipes::{
+    Error, ErrorKind, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2,
+    LeaderLatch, LeaderSelector,
+};
+
+/// What the recipes of Curator and kazoo name their nodes, and what errors call them.
+const RECIPE_MARKERS: [(&str, &str); 6] = [
+    ("lock-", "a mutex"),
+    ("latch-", "a leader latch"),
+    ("__READ__", "a read-write lock"),
+    ("__WRIT__", "a read-write lock"),
+    ("__lock__", "a kazoo lock"),
+    ("__rlock__", "a kazoo lock"),
+];
+
+/// The node of somebody else who queues there.
+async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> ZPathBuf {
+    let create = client.create(
+        format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}"),
+        "",
+    );
+    let create = create.mode(CreateMode::EphemeralSequential);
+    create.with_parents().await.unwrap().path
+}
+
+#[tokio::test]
+async fn acquire_fails_when_another_recipe_uses_path() {
+    let fixture = RecipeFixture::new("other-kinds").await;
+    let client = fixture.client().await;
+    let path = &fixture.path;
+    let mutex = InterProcessMutex::new(&client, path).unwrap();
+    let kazoo = InterProcessMutex::builder(&client, path).lock_name("__lock__");
+    let kazoo = kazoo.extra_lock_name("__rlock__").build().unwrap();
+    let lock = InterProcessReadWriteLock::new(&client, path).unwrap();
+    let selector = LeaderSelector::new(&client, path).unwrap();
+    for (marker, kind) in RECIPE_MARKERS {
+        let node = create_foreign_contender(&client, path, marker).await;
+        // The refused ones leave in the background, and those of the same recipe would wait for them.
+        let refused = async |refused: Result<(), Error>| {
+            let error = refused.unwrap_err();
+            assert!(
+                matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if node.name() == Some(found)),
+                "{error}"
+            );
+            let text = error.to_string();
+            assert!(text.contains(&format!("is used by {kind}, ")), "{text}");
+            fixture.wait_children(&client, 1).await;
+        };
+        if marker != "lock-" {
+            refused(with_timeout(mutex.try_acquire()).await.map(drop)).await;
+            refused(with_timeout(mutex.acquire()).await.map(drop)).await;
+            refused(
+                with_timeout(selector.run(async |_| Ok::<_, ()>(())))
+                    .await
+                    .map(drop),
+            )
+            .await;
+        }
+        if !kind.contains("read-write") {
+            refused(with_timeout(lock.read_lock().acquire()).await.map(drop)).await;
+            refused(with_timeout(lock.write_lock().acquire()).await.map(drop)).await;
+        }
+        if !kind.contains("kazoo") {
+            refused(with_timeout(kazoo.acquire()).await.map(drop)).await;
+        }
+        if marker != "latch-" {
+            let latch = LeaderLatch::start(&client, path).unwrap();
+            refused(with_timeout(latch.leadership()).await.map(drop)).await;
+        }
+        client.delete(&node).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
+    let fixture = RecipeFixture::new("later-kinds").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let held = with_timeout(fixture.mutex(&client).acquire())
+        .await
+        .unwrap();
+    let mut waiting = with_timeout(fixture.mutex(&other).enter()).await.unwrap();
+    for (marker, _) in &RECIPE_MARKERS[1..] {
+        create_foreign_contender(&client, &fixture.path, marker).await;
+    }
+    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 1).unwrap();
+    let lease = with_timeout(semaphore.acquire()).await.unwrap();
+    assert!(held.is_held());
+    held.release().await.unwrap();
+    let held = with_timeout(waiting.wait()).await.unwrap();
+    assert!(held.is_held() && lease.is_held());
+}
+
+/// The nodes of a semaphore are two levels below the path.
+#[tokio::test]
+async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
+    let fixture = RecipeFixture::new("leases-there").await;
+    let client = fixture.client().await;
+    let (other, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mutex = fixture.mutex(&other);
+    let list_count = || {
+        let requests = proxy.requests();
+        let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
+        lists.count()
+    };
+    // The first one makes the path.
+    drop(with_timeout(mutex.acquire()).await.unwrap());
+    fixture.wait_clean(&client).await;
+    let before = list_count();
+    drop(with_timeout(mutex.acquire()).await.unwrap());
+    assert_eq!(
+        list_count() - before,
+        1,
+        "no semaphore is there to ask about"
+    );
+    fixture.wait_clean(&client).await;
+
+    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 2).unwrap();
+    let lease = with_timeout(semaphore.acquire()).await.unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    let error = with_timeout(mutex.acquire()).await.unwrap_err();
+    let name = lease.path().name().unwrap().to_owned();
+    assert!(
+        matches!(error.kind(), ErrorKind::RecipeConflict { node } if *node == format!("leases/{name}")),
+        "{error}"
+    );
+    assert!(error.to_string().contains("is used by a semaphore, "));
+    lease.release().await.unwrap();
+    other.sync(&fixture.path).await.unwrap();
+    with_timeout(mutex.acquire())
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+}

@@ -1,0 +1,189 @@
+//! What all recipes with a queue give to those who want to see more: a place in the queue, and what is known of a guard without having
+//! it.
+
+use std::time::Duration;
+
+use testkit::cancel::drop_after;
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths, wait_state};
+use zk_recipes::{HoldState, InterProcessMutex, InterProcessReadWriteLock, LossReason, Revoker};
+
+async fn fixture(test: &str) -> RecipeFixture {
+    RecipeFixture::new(&format!("waiting-{test}")).await
+}
+
+#[tokio::test]
+async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
+    let fixture = fixture("place").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let mutex = fixture.mutex(&client);
+    let held = with_timeout(mutex.acquire()).await.unwrap();
+    let mut first = with_timeout(mutex.enter()).await.unwrap();
+    let mut second = with_timeout(fixture.mutex(&other).enter()).await.unwrap();
+    assert_eq!((first.position(), second.position()), (1, 2));
+    client.sync(&fixture.path).await.unwrap();
+    let queue = participant_paths(&mutex).await;
+    assert_eq!(first.path(), Some(queue[1].as_path()));
+    for polls in 1..6 {
+        // With its watches set it is not polled any more.
+        let wait = drop_after(first.wait(), polls);
+        let waited = tokio::time::timeout(Duration::from_millis(20), wait).await;
+        assert!(!matches!(waited, Ok(Some(_))));
+    }
+    let waited = first.wait_timeout(Duration::from_millis(20));
+    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert_eq!(participant_paths(&mutex).await, queue);
+
+    held.release().await.unwrap();
+    let held = with_timeout(first.wait()).await.unwrap();
+    assert_eq!(held.path(), queue[1].as_path());
+    assert_eq!(first.path(), None);
+    // Another turn is another place, at the end.
+    let waited = first.wait_timeout(Duration::from_millis(20));
+    assert!(with_timeout(waited).await.unwrap().is_none());
+    let now = participant_paths(&mutex).await;
+    assert_eq!(now.len(), 3);
+    assert_eq!(first.path(), Some(now[2].as_path()));
+    held.release().await.unwrap();
+    let held = with_timeout(second.wait()).await.unwrap();
+    with_timeout(first.leave()).await.unwrap();
+    assert_eq!(participant_paths(&mutex).await, [held.path().to_owned()]);
+    held.release().await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn cancelled_enter_leaks_no_node_or_watch() {
+    let fixture = fixture("cancel").await;
+    let client = fixture.client().await;
+    let observer = fixture.client().await;
+    for polls in 1.. {
+        let done = with_timeout(drop_after(fixture.mutex(&client).enter(), polls)).await;
+        let finished = done.is_some();
+        drop(done);
+        fixture.wait_clean(&observer).await;
+        if finished {
+            assert!(polls > 1, "nothing was swept");
+            break;
+        }
+    }
+}
+
+/// The place is lost with its session; whoever waits has another one, at the end.
+#[tokio::test]
+async fn pending_acquire_requeues_after_session_expiry() {
+    let fixture = fixture("expired").await;
+    let client = fixture.client().await;
+    let holder = fixture.client().await;
+    let held = with_timeout(fixture.mutex(&holder).acquire())
+        .await
+        .unwrap();
+    let mut waiting = with_timeout(fixture.mutex(&client).enter()).await.unwrap();
+    let lost = waiting.path().unwrap().to_owned();
+    fixture.kill_session(&client).await;
+    held.release().await.unwrap();
+    let held = with_timeout(waiting.wait()).await.unwrap();
+    assert_ne!(held.path(), lost.as_path());
+    assert_eq!(held.session_id(), client.session_id());
+    held.release().await.unwrap();
+    fixture.wait_clean(&holder).await;
+}
+
+/// Whoever watches knows what the owner knows, and keeps nothing.
+#[tokio::test]
+async fn guard_watcher_tracks_state_without_holding_lock() {
+    let fixture = fixture("watcher").await;
+    let other = fixture.client().await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mutex = fixture.mutex(&client);
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let (watcher, mut changes) = (guard.watcher(), guard.state_changes());
+    assert_eq!(
+        (
+            watcher.path(),
+            watcher.fencing_token(),
+            watcher.session_id()
+        ),
+        (guard.path(), guard.fencing_token(), guard.session_id())
+    );
+    assert_eq!(with_timeout(changes.next()).await, Some(HoldState::Held));
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    assert_eq!(
+        with_timeout(changes.next()).await,
+        Some(HoldState::Suspended)
+    );
+    assert!(!watcher.is_held());
+    proxy.refuse(false);
+    assert_eq!(with_timeout(changes.next()).await, Some(HoldState::Held));
+    let reentered = guard.reenter();
+    guard.release().await.unwrap();
+    assert!(watcher.is_held(), "there is another guard");
+    reentered.release().await.unwrap();
+    assert_eq!(with_timeout(watcher.ended()).await, HoldState::Released);
+    assert_eq!(
+        with_timeout(changes.next()).await,
+        Some(HoldState::Released)
+    );
+    assert_eq!(changes.next().await, None);
+    // The watcher is still there, and the next attempt does not wait for it.
+    assert!(with_timeout(mutex.try_acquire()).await.unwrap().is_some());
+
+    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let watcher = guard.watcher();
+    other.delete(guard.path()).await.unwrap();
+    let lost = HoldState::Lost(LossReason::NodeDeleted);
+    assert_eq!(with_timeout(watcher.ended()).await, lost);
+    drop(guard);
+    assert_eq!(watcher.state(), lost);
+    assert!(watcher.fenced_multi().commit().await.is_err());
+    wait_state(&client, zk_client::SessionState::is_connected).await;
+}
+
+/// Readers and writers are asked to let go like any other holder.
+#[tokio::test]
+async fn read_and_downgraded_guards_receive_revocations() {
+    let fixture = fixture("revoked").await;
+    let client = fixture.client().await;
+    let lock = InterProcessReadWriteLock::builder(&client, &fixture.path)
+        .revocable()
+        .build()
+        .unwrap();
+    let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
+    let mut revocations = reader.revocations();
+    Revoker::attempt_revoke(&client, reader.path())
+        .await
+        .unwrap();
+    assert_eq!(with_timeout(revocations.next()).await, Some(()));
+    reader.release().await.unwrap();
+    let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
+    let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
+    let mut revocations = reader.revocations();
+    Revoker::attempt_revoke(&client, reader.path())
+        .await
+        .unwrap();
+    assert_eq!(with_timeout(revocations.next()).await, Some(()));
+    reader.release().await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+/// Access lists are those of the client view, for the parents, too.
+#[tokio::test]
+async fn recipe_nodes_use_client_acl() {
+    use zk_client::{Acl, Perms};
+    let fixture = fixture("acl").await;
+    let client = fixture.client().await;
+    let mut acl = Acl::open_unsafe();
+    acl.perms = Perms::READ | Perms::CREATE | Perms::DELETE;
+    let view = client.with_acl(vec![acl.clone()]);
+    let path = format!("{}/below", fixture.path);
+    let guard = with_timeout(InterProcessMutex::new(&view, &path).unwrap().acquire())
+        .await
+        .unwrap();
+    for path in [guard.path().as_str(), &path, &fixture.path] {
+        let found = client.get_acl(path).await.unwrap().acl;
+        assert_eq!(found, [acl.clone()], "{path}");
+    }
+    guard.release().await.unwrap();
+}

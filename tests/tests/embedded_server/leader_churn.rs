@@ -1,0 +1,82 @@
+//! What every recipe with a queue promises, on an ensemble whose leaders are killed and started again: nobody who holds is joined by others,
+//! everybody gets a turn, and nothing is left.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe::{Held as _, LatchRecipe, LockRecipe, SelectorRecipe, node_count};
+use tokio::task::JoinSet;
+use zk_client::Client;
+use zk_recipes::{
+    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
+};
+use zk_server_lite::ZkEnsemble;
+
+/// Clients that contend.
+const CONTENDERS: usize = 4;
+
+macro_rules! check {
+    ($($test:ident: $recipe:ty, $at_once:expr;)*) => {
+        $(#[tokio::test]
+        async fn $test() {
+            contend_under_leader_churn::<$recipe>($at_once).await;
+        })*
+    };
+}
+
+// How many may hold at a time.
+check! {
+    mutex: InterProcessMutex, 1;
+    write_lock: InterProcessReadWriteLock, 1;
+    semaphore_mutex: InterProcessSemaphoreMutex, 1;
+    multi_lock: InterProcessMultiLock, 1;
+    latch: LatchRecipe, 1;
+    selector: SelectorRecipe, 1;
+    semaphore: InterProcessSemaphoreV2, 3;
+    read_lock: ReadLock, CONTENDERS;
+}
+
+async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
+    let mut ensemble = with_timeout(ZkEnsemble::start(3)).await.unwrap();
+    let holders = Arc::new(AtomicUsize::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut tasks = JoinSet::new();
+    for _ in 0..CONTENDERS {
+        let client = Client::connect(ensemble.connect_string()).await.unwrap();
+        let (holders, stop) = (Arc::clone(&holders), Arc::clone(&stop));
+        tasks.spawn(async move {
+            let recipe = R::on(&client, "/recipe");
+            let mut acquisitions = 0;
+            while !stop.load(Ordering::Acquire) {
+                let held = with_timeout(recipe.acquire()).await.unwrap();
+                let others = holders.fetch_add(1, Ordering::SeqCst);
+                assert!(others < max_holders, "{} hold", others + 1);
+                tokio::task::yield_now().await;
+                holders.fetch_sub(1, Ordering::SeqCst);
+                with_timeout(held.release()).await.unwrap();
+                acquisitions += 1;
+            }
+            acquisitions
+        });
+    }
+    for _ in 0..3 {
+        let leader = with_timeout(ensemble.wait_for_leader()).await;
+        with_timeout(ensemble.kill(leader)).await;
+        with_timeout(ensemble.wait_for_leader()).await;
+        ensemble.restart(leader).await.unwrap();
+        with_timeout(ensemble.wait_until_serving()).await;
+    }
+    stop.store(true, Ordering::Release);
+    let acquisitions = tasks.join_all().await;
+    assert!(
+        acquisitions.iter().all(|acquisitions| *acquisitions > 0),
+        "{acquisitions:?}"
+    );
+    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    eventually("no nodes", WAIT_TIMEOUT, async || {
+        (node_count::<R>(&client, "/recipe").await == 0).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,158 @@
+//! Clients of the embedded server while tokio's time is paused: hours pass at once, for the server too.
+
+use std::time::Duration;
+
+use tests::backend::Connect as _;
+use tests::recipe_fixture::wait_state;
+use tests::simulated::SimulatedServer;
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::{Client, CreateMode, ErrorKind, SessionState};
+use zk_recipes::DistributedDoubleBarrier;
+use zk_server_lite::{Operation, ZkServer};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+async fn client(server: &ZkServer) -> Client {
+    Client::builder(server.connect_string())
+        .unwrap()
+        .session_timeout(TIMEOUT)
+        .connector(server.connector())
+        .connect()
+        .await
+        .unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn replies_and_events_take_no_time_and_idle_sessions_survive() {
+    let server = ZkServer::start().await.unwrap();
+    let started = Instant::now();
+    let (one, two) = (client(&server).await, client(&server).await);
+    for round in 0..50 {
+        let path = format!("/{round}");
+        let created = two.exists(&path).watch().await.unwrap().1;
+        one.create(&path, "").await.unwrap();
+        timeout(Duration::from_millis(1), created).await.unwrap();
+    }
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    let session = one.session_id();
+    sleep(Duration::from_secs(3600)).await;
+    one.get_data("/1").await.unwrap();
+    assert_eq!(one.session_id(), session);
+    assert_eq!(server.sessions().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_session_expires_after_its_timeout() {
+    let server = ZkServer::start().await.unwrap();
+    let (one, two) = (client(&server).await, client(&server).await);
+    let node = one.create("/here", "").mode(CreateMode::Ephemeral);
+    node.await.unwrap();
+    let started = Instant::now();
+    server.pause_session(one.session_id());
+    while two.exists("/here").await.unwrap().is_some() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let elapsed = started.elapsed();
+    assert!(
+        TIMEOUT <= elapsed && elapsed < TIMEOUT * 3 / 2,
+        "{elapsed:?}"
+    );
+    server.resume();
+    wait_state(&one, SessionState::is_connected).await;
+}
+
+/// However the test lets time pass: in one leap, or in steps.
+#[tokio::test(start_paused = true)]
+async fn silent_session_expires_within_one_tick_of_its_timeout() {
+    let tick = Duration::from_millis(500);
+    for step in [tick, TIMEOUT, TIMEOUT + tick, TIMEOUT * 360] {
+        let server = ZkServer::start().await.unwrap();
+        let (client, other) = (client(&server).await, client(&server).await);
+        let session = client.session_id();
+        server.pause_session(session);
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
+            assert!(server.sessions().contains(&session));
+            sleep(step).await;
+        }
+        sleep((TIMEOUT + tick).saturating_sub(started.elapsed())).await;
+        assert!(!server.sessions().contains(&session), "{step:?}");
+        assert!(server.sessions().contains(&other.session_id()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_reconnects_to_restarted_server() {
+    let server = ZkServer::start().await.unwrap();
+    let client = client(&server).await;
+    client.create("/a", "kept").await.unwrap();
+    let server = server.stop().await.restart().await.unwrap();
+    assert_eq!(&client.get_data("/a").await.unwrap().data[..], b"kept");
+    let delay = server.delay_replies(Operation::GetData, Duration::from_millis(5));
+    client.get_data("/a").await.unwrap();
+    assert!(delay.triggered());
+    drop(server);
+    let started = Instant::now();
+    let error = client.get_data("/a").await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
+    assert!(started.elapsed() >= TIMEOUT, "it waited for another server");
+}
+
+#[tokio::test(start_paused = true)]
+async fn tcp_connect_error_suggests_in_process_connector() {
+    let server = ZkServer::start().await.unwrap();
+    let error = Client::connect(server.connect_string()).await.unwrap_err();
+    let text = error.to_string();
+    assert!(
+        text.contains("time is paused") && text.contains("ZkServer::connector"),
+        "{text}"
+    );
+    tokio::time::resume();
+    Client::connect(server.connect_string()).await.unwrap();
+}
+
+/// To be cut off with a server is to be cut off: a member waits for one that takes writes, and leaves nothing behind.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_waits_for_read_write_server() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+    let client = client.await.unwrap();
+    let enter_read_only = async || {
+        proxy.emulate_read_only(true);
+        proxy.disconnect_all();
+        let read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
+        wait_state(&client, read_only).await;
+    };
+    let leave_read_only = async || {
+        sleep(TIMEOUT / 2).await;
+        proxy.emulate_read_only(false);
+        proxy.disconnect_all();
+    };
+    let barrier = DistributedDoubleBarrier::new(&client, "/gate", 1).unwrap();
+    enter_read_only().await;
+    let (guard, ()) = tokio::join!(barrier.enter(), leave_read_only());
+    let guard = guard.unwrap();
+    wait_state(&client, SessionState::is_connected).await;
+    enter_read_only().await;
+    let (left, ()) = tokio::join!(guard.leave(), leave_read_only());
+    left.unwrap();
+    let children = client.get_children("/gate").await.unwrap();
+    assert_eq!(children.names, [""; 0]);
+}
+
+/// The client's watchdog thread once compared the system clock with deadlines on the paused clock.
+#[tokio::test(start_paused = true)]
+async fn real_time_does_not_expire_session_on_paused_clock() {
+    let session_timeout = Duration::from_millis(50);
+    let server = SimulatedServer::start(Duration::from_millis(10));
+    let builder = server.proxy().builder(session_timeout);
+    let client = builder.connection_timeout(Duration::from_secs(1)).connect();
+    let client = client.await.unwrap();
+    let state = client.state();
+    // Several of the watchdog's periods, which are an eighth of the connection timeout.
+    #[expect(clippy::disallowed_methods, reason = "real time passing is the fault")]
+    std::thread::sleep(Duration::from_millis(400));
+    assert_eq!(client.state(), state);
+    client.create("/a", "").await.unwrap();
+}

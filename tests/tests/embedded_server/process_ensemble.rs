@@ -1,0 +1,100 @@
+//! Members of ours that are connected by their ports, each a process of its own.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use testkit::raw::four_letter;
+use testkit::wait::{blocking, with_timeout};
+use tests::guarantees;
+use tests::mixed::{Kind, MixedEnsemble};
+use zk_client::Client;
+use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
+
+const THREE_PROCESSES: [Kind; 3] = [Kind::Process; 3];
+
+#[tokio::test]
+async fn follower_clients_stay_connected_when_leader_is_killed() {
+    guarantees::clients_stay_connected_when_leader_is_killed(None, &THREE_PROCESSES).await;
+}
+
+#[tokio::test]
+async fn paused_leader_is_replaced() {
+    guarantees::paused_leader_is_replaced(None, &THREE_PROCESSES).await;
+}
+
+#[tokio::test]
+async fn wiped_member_does_not_form_quorum() {
+    guarantees::wiped_member_does_not_form_quorum(None, &THREE_PROCESSES).await;
+}
+
+/// M9, M12 for the ports of members: whoever talks nonsense there, or nothing, is in nobody's way.
+#[tokio::test]
+async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
+    let ensemble = MixedEnsemble::start(None, &THREE_PROCESSES, 0).await;
+    let client = Client::connect(ensemble.addr(0)).await.unwrap();
+    client.create("/a", "").await.unwrap();
+    let payloads: [&[u8]; 6] = [
+        b"GET / HTTP/1.0\r\n\r\n",
+        &[0xff; 64],
+        &[0; 64],
+        // A greeting of member 1 with an address that never comes.
+        b"\xff\xff\xff\xff\xff\xff\x00\x00\0\0\0\0\0\0\0\x01\x7f\xff\xff\xff",
+        // A packet that announces two gigabytes.
+        b"\0\0\0\x0b\0\0\0\0\0\0\0\0\x7f\xff\xff\xff",
+        b"",
+    ];
+    let mut streams = Vec::new();
+    for member in 0..3 {
+        for port in ensemble.peer_addrs(member) {
+            for round in 0..20 {
+                let mut stream = TcpStream::connect(port).unwrap();
+                // It may be closed already.
+                drop(stream.write_all(payloads[round % payloads.len()]));
+                streams.push(stream);
+            }
+        }
+    }
+    for version in 1..100 {
+        let written = with_timeout(client.set_data("/a", "x").send())
+            .await
+            .unwrap();
+        assert_eq!(written.version, version);
+    }
+    assert_eq!(ensemble.wait_all_serving().await, 2);
+    assert!(client.state().is_connected());
+}
+
+/// The others begin with nothing. Only one of them is told that this is right: so they cannot lead without the data, however late that comes.
+#[tokio::test]
+async fn standalone_server_grows_into_ensemble_without_data_loss() {
+    let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
+    let data = ensemble.data_dir(0);
+    let config = format!("dataDir={}\nclientPort=0\n", data.display());
+    let builder = ZkServerBuilder::from_config(zoo_cfg::parse(&config).config.unwrap());
+    let standalone: ZkServer = builder.start().await.unwrap();
+    let client = Client::connect(standalone.connect_string()).await.unwrap();
+    client.create("/a", "old").await.unwrap();
+    client.close().await.unwrap();
+    standalone.stop().await;
+    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
+    for member in [1, 2] {
+        ensemble.start_member(member, Kind::Process).await;
+    }
+    let probe = Client::builder(ensemble.addr(2)).unwrap();
+    let probe = probe.connection_timeout(Duration::from_secs(3));
+    assert!(probe.connect().await.is_err(), "they lead without the data");
+    ensemble.start_member(0, Kind::Process).await;
+    let leader = ensemble.wait_all_serving().await;
+    assert_eq!(leader, 0, "it has the history");
+    for member in 0..3 {
+        let client = Client::connect(ensemble.addr(member)).await.unwrap();
+        client.sync("/a").await.unwrap();
+        assert_eq!(client.get_data("/a").await.unwrap().data, "old");
+    }
+    let addr = ensemble.addr(0).parse().unwrap();
+    let metrics = blocking(move || four_letter(addr, "mntr").unwrap()).await;
+    for line in ["zk_quorum_size\t3\n", "zk_synced_followers\t2\n"] {
+        assert!(metrics.contains(line), "{metrics}");
+    }
+}

@@ -1,0 +1,151 @@
+//! The pages for users of Curator and of kazoo have everything that these libraries have.
+//!
+//! A class is on the page if a heading names it, and then each of its methods has to stand below that heading; or if the first column of
+//! a table names it, as one thing. A package can stand for all of its classes. Only code counts, which is between backticks.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use testkit::{java, python};
+
+/// A page, as far as it names what others have.
+struct Page {
+    /// Each heading with the first columns of the tables below it.
+    sections: Vec<Section>,
+}
+
+#[derive(Default)]
+struct Section {
+    heading: Vec<String>,
+    listed: Vec<String>,
+}
+
+impl Page {
+    fn read(name: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../docs")
+            .join(name);
+        let text = std::fs::read_to_string(path).unwrap();
+        let mut sections = vec![Section::default()];
+        for line in text.lines() {
+            if line.starts_with("##") {
+                sections.push(Section {
+                    heading: code_spans(line),
+                    listed: Vec::new(),
+                });
+            } else if let Some(row) = line.strip_prefix("| ") {
+                let first = row.split(" | ").next().unwrap();
+                sections
+                    .last_mut()
+                    .unwrap()
+                    .listed
+                    .extend(code_spans(first));
+            }
+        }
+        Self { sections }
+    }
+
+    /// What is missing of a class.
+    fn find_missing(&self, package: &str, class: &str, members: &[String]) -> Vec<String> {
+        let names_class =
+            |codes: &[String]| codes.iter().any(|code| code == class || code == package);
+        let class_sections: Vec<_> = self
+            .sections
+            .iter()
+            .filter(|section| names_class(&section.heading))
+            .collect();
+        if class_sections.is_empty() {
+            let listed = self
+                .sections
+                .iter()
+                .any(|section| names_class(&section.listed));
+            return if listed {
+                Vec::new()
+            } else {
+                vec![format!("{package}: {class}")]
+            };
+        }
+        // The names in `create().forPath(path)` are `create`, `forPath` and `path`.
+        let identifiers: Vec<&str> = class_sections
+            .iter()
+            .flat_map(|section| &section.listed)
+            .flat_map(|code| code.split(|char: char| !char.is_alphanumeric() && char != '_'))
+            .collect();
+        members
+            .iter()
+            .filter(|member| !identifiers.contains(&member.as_str()))
+            .map(|member| format!("{package}: {class}.{member}"))
+            .collect()
+    }
+}
+
+/// What is between backticks.
+fn code_spans(text: &str) -> Vec<String> {
+    text.split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
+}
+
+#[test]
+#[ignore = "needs Curator"]
+fn curator_guide_covers_all_classes_and_methods() {
+    let jars = [
+        "curator-client.jar",
+        "curator-framework.jar",
+        "curator-recipes.jar",
+        "curator-x-discovery.jar",
+    ];
+    let api = java::debian_jars(&jars, "libcurator-recipes-java libcurator-discovery-java")
+        .and_then(|jars| java::public_api(&jars));
+    let api = api.unwrap();
+    assert!(api.len() > 300, "{} classes: some are missing", api.len());
+    let page = Page::read("from-curator.md");
+    let missing: Vec<_> = api
+        .iter()
+        .flat_map(|(name, members)| {
+            let (package, class) = name.rsplit_once('.').unwrap();
+            let package = package.trim_start_matches("org.apache.curator");
+            page.find_missing(
+                package.trim_start_matches('.'),
+                &class.replace('$', "."),
+                members,
+            )
+        })
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "not on the page:\n{}",
+        missing.join("\n")
+    );
+}
+
+#[test]
+#[ignore = "needs kazoo"]
+fn kazoo_guide_covers_all_classes_and_methods() {
+    let python = python::with_kazoo().unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_api.py");
+    let output = Command::new(python)
+        .arg(script)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let api = String::from_utf8(output.stdout).unwrap();
+    assert!(api.lines().count() > 90, "some are missing:\n{api}");
+    let page = Page::read("from-kazoo.md");
+    let missing: Vec<_> = api
+        .lines()
+        .flat_map(|line| {
+            let mut fields = line.split(' ').map(str::to_owned);
+            let (module, class) = (fields.next().unwrap(), fields.next().unwrap());
+            page.find_missing(&module, &class, &fields.collect::<Vec<_>>())
+        })
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "not on the page:\n{}",
+        missing.join("\n")
+    );
+}

@@ -1,0 +1,115 @@
+//! A member without data joins an ensemble that has many nodes: how long that takes, and how much memory all members need then.
+//!
+//! The nodes are written once, by `zk-server` alone. Members of both kinds start with copies of its files.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use crate::error::{BenchResult, Context, ensure};
+use crate::procfs;
+use crate::server::{Fsync, Programs, Server, ServerKind, VERSION_DIR, prepare_ensemble};
+use crate::workload;
+
+/// Files with many nodes.
+#[derive(Debug)]
+pub(crate) struct Dataset {
+    data_dir: PathBuf,
+    /// The node that was created last.
+    last_path: String,
+}
+
+/// What a member took.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct JoinResult {
+    /// From the start of its process until it has answered a read of the last node, in milliseconds.
+    pub(crate) elapsed_ms: f64,
+    /// Resident memory of all members in MiB, at rest.
+    pub(crate) resident_mib: f64,
+}
+
+impl Dataset {
+    /// Creates so many nodes of 100 bytes.
+    pub(crate) fn create(programs: &Programs, dir: &Path, nodes: usize) -> BenchResult<Self> {
+        programs.require(&[ServerKind::Ours])?;
+        let (server, _) = Server::start(ServerKind::Ours, programs, dir, Fsync::On)?;
+        let filled = workload::fill(server.target().addr, nodes)?;
+        server.kill();
+        Ok(Self {
+            data_dir: dir.join("data").join(VERSION_DIR),
+            last_path: filled.last_path,
+        })
+    }
+
+    fn copy_to(&self, to: &Path) -> BenchResult<()> {
+        fs::create_dir_all(to).with_context(|| format!("create {}", to.display()))?;
+        let action = || format!("copy {} to {}", self.data_dir.display(), to.display());
+        for entry in fs::read_dir(&self.data_dir).with_context(action)? {
+            let name = entry.with_context(action)?.file_name();
+            let name_str = name.to_string_lossy();
+            if name_str.starts_with("log.") || name_str.starts_with("snapshot.") {
+                fs::copy(self.data_dir.join(&name), to.join(&name)).with_context(action)?;
+                // Otherwise the disk is still busy with it when it matters.
+                let copy = File::open(to.join(&name));
+                copy.and_then(|copy| copy.sync_all()).with_context(action)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts an ensemble with these nodes, and then the first member, which has none.
+    pub(crate) fn measure_join(
+        &self,
+        kind: ServerKind,
+        programs: &Programs,
+        dir: &Path,
+        members: usize,
+    ) -> BenchResult<JoinResult> {
+        let mut servers = prepare_ensemble(kind, dir, Fsync::On, members)?;
+        let mut joiner = servers.remove(0);
+        for member in &servers {
+            self.copy_to(&member.version_dir())?;
+        }
+        for member in &mut servers {
+            member.launch(programs)?;
+        }
+        for member in &mut servers {
+            member.wait_until_serving(&self.last_path)?;
+        }
+        let start = Instant::now();
+        joiner.launch(programs)?;
+        joiner.wait_until_serving(&self.last_path)?;
+        let elapsed_ms = start.elapsed().as_secs_f64() * 1e3;
+        servers.push(joiner);
+        let mut resident = 0;
+        for member in &servers {
+            if kind == ServerKind::Apache {
+                collect_garbage(member.pid())?;
+            }
+            resident += procfs::resident_bytes(member.pid())?;
+        }
+        Ok(JoinResult {
+            elapsed_ms,
+            resident_mib: mib(resident),
+        })
+    }
+}
+
+/// Has a Java process give back what it does not need.
+fn collect_garbage(pid: u32) -> BenchResult<()> {
+    let mut command = Command::new("jcmd");
+    command.args([&pid.to_string(), "GC.run"]);
+    let status = command.stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let status = status.with_context(|| "run jcmd, which comes with a JDK".into())?;
+    ensure!(status.success(), "jcmd GC.run ended with {status}");
+    Ok(())
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "bytes of memory are far below 2^52"
+)]
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}

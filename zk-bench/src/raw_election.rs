@@ -1,0 +1,182 @@
+//! What a server alone takes of an election: the load of [`elections`](crate::elections) with raw operations, and without a recipe.
+//!
+//! As many sessions as there are latches queue, each with an ephemeral node, and whoever is next watches the leader's. The time runs from
+//! the end of a leader until the next one has the notification. No latch can lead sooner. Everything happens on one thread with blocking
+//! sockets, so that the client's part is as small as it can be.
+
+use std::collections::VecDeque;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use crate::conn::BlockingConn;
+use crate::elections::{StepDown, TERM_DURATION};
+use crate::error::{BenchError, BenchResult, Context, ensure};
+use crate::sample::{Latency, latency_histogram};
+use crate::wire;
+use crate::workload::Span;
+
+/// Somebody with a place in the queue.
+struct Participant {
+    session: BlockingConn,
+    node: String,
+}
+
+/// The queue, the leader first.
+struct Queue {
+    server: SocketAddr,
+    /// The parent of the nodes.
+    path: String,
+    /// How many nodes there were.
+    nodes_created: u64,
+    participants: VecDeque<Participant>,
+}
+
+/// Ends leaders in this way until the time is up. `None` if that was too short for a single one.
+pub(crate) fn run(
+    server: SocketAddr,
+    path: &str,
+    step_down: StepDown,
+    participants: usize,
+    span: Span,
+) -> BenchResult<Option<Latency>> {
+    let mut queue = Queue::new(server, path, participants)?;
+    let mut histogram = latency_histogram();
+    let measure_start = Instant::now() + span.warm_up;
+    let deadline = measure_start + span.measure;
+    loop {
+        let elapsed = queue.hand_off(step_down)?;
+        let now = Instant::now();
+        if now >= deadline {
+            break;
+        }
+        if now >= measure_start {
+            histogram.saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
+        }
+    }
+    for participant in queue.participants {
+        participant.session.close()?;
+    }
+    Ok(Latency::from_histogram(&histogram))
+}
+
+impl Queue {
+    fn new(server: SocketAddr, path: &str, participants: usize) -> BenchResult<Self> {
+        let mut conn = BlockingConn::open(server)?;
+        conn.call_all([wire::create(path, b"", wire::PERSISTENT)])?;
+        conn.close()?;
+        let mut queue = Self {
+            server,
+            path: path.to_owned(),
+            nodes_created: 0,
+            participants: VecDeque::new(),
+        };
+        for _ in 0..participants {
+            queue.enqueue(BlockingConn::open(server)?)?;
+        }
+        Ok(queue)
+    }
+
+    fn enqueue(&mut self, mut session: BlockingConn) -> BenchResult<()> {
+        self.nodes_created += 1;
+        let node = format!("{}/{}", self.path, self.nodes_created);
+        session.call_all([wire::create(&node, b"", wire::EPHEMERAL)])?;
+        self.participants.push_back(Participant { session, node });
+        Ok(())
+    }
+
+    /// Lets the next one lead, and the present leader queue again. Returns how long nobody led.
+    fn hand_off(&mut self, step_down: StepDown) -> BenchResult<Duration> {
+        let leader = self.participants.pop_front();
+        let (Some(leader), Some(next)) = (leader, self.participants.front_mut()) else {
+            return Err(BenchError::Setup("an election takes two".into()));
+        };
+        let Participant {
+            session: mut old_leader,
+            node,
+        } = leader;
+        let (err, _) = next.session.call(wire::exists(&node, true))?;
+        ensure!(err == 0, "exists({node}) failed with {err}");
+        hold_term();
+        let (elapsed, rejoining) = match step_down {
+            StepDown::CloseLatch => {
+                let delete = wire::delete(&node);
+                let start = Instant::now();
+                let xid = old_leader.send(delete)?;
+                let elapsed = next.wait_for_deletion(&node, start)?;
+                let (err, _) = old_leader.recv_reply(xid)?;
+                ensure!(err == 0, "delete({node}) failed with {err}");
+                (elapsed, old_leader)
+            }
+            StepDown::KillSession => {
+                // Ready before, as those of the latches.
+                let replacement = BlockingConn::open(self.server)?;
+                let (session, password) = old_leader.session;
+                let requests = wire::kill_session(session, &password);
+                let connection = TcpStream::connect(self.server);
+                let mut connection = connection.with_context(|| "connect to the server".into())?;
+                let start = Instant::now();
+                let sent = connection.write_all(&requests);
+                sent.with_context(|| "have a session ended".into())?;
+                let elapsed = next.wait_for_deletion(&node, start)?;
+                let drained = connection.read_to_end(&mut Vec::new());
+                drained.with_context(|| "wait for the end of a session".into())?;
+                (elapsed, replacement)
+            }
+        };
+        self.enqueue(rejoining)?;
+        Ok(elapsed)
+    }
+}
+
+/// The pause that latches make, too: a server that has nothing else to do takes less for the end.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the pause is part of the load, and nothing is waited for"
+)]
+fn hold_term() {
+    std::thread::sleep(TERM_DURATION);
+}
+
+impl Participant {
+    /// Waits for the notification that the leader's node is gone; the time since the leader `start` to end.
+    fn wait_for_deletion(&mut self, node: &str, start: Instant) -> BenchResult<Duration> {
+        let (kind, path) = self.session.recv_notification()?;
+        let elapsed = start.elapsed();
+        ensure!(
+            kind == wire::EVENT_DELETED && path == node,
+            "event {kind} at {path} while waiting for the end of {node}"
+        );
+        Ok(elapsed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zk_server_lite::ZkServer;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leadership_passes_in_queue_order() {
+        let server = ZkServer::start().await.unwrap();
+        let addr = server.addr().unwrap();
+        let task = tokio::task::spawn_blocking(move || {
+            for (step_down, path) in [
+                (StepDown::CloseLatch, "/closes"),
+                (StepDown::KillSession, "/dies"),
+            ] {
+                let mut queue = Queue::new(addr, path, 3).unwrap();
+                for term in 1..=7 {
+                    assert_eq!(queue.participants[0].node, format!("{path}/{term}"));
+                    queue.hand_off(step_down).unwrap();
+                    let names = queue.participants[0].session.children(path).unwrap();
+                    let queued = [1, 2, 3].map(|offset| (term + offset).to_string());
+                    assert_eq!(names.len(), 3);
+                    assert!(queued.iter().all(|name| names.contains(name)), "{names:?}");
+                }
+            }
+        });
+        task.await.unwrap();
+    }
+}

@@ -1,0 +1,90 @@
+//! Opens and closes sessions, with a fixed number of them at any time. The latency is that of opening a session; the rate
+//! counts sessions that were opened and closed.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::pipelined::{Meter, Span};
+use crate::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::error::{BenchError, BenchResult, ensure};
+use crate::sample::Sample;
+use crate::wire;
+
+enum State {
+    Connecting(Instant),
+    Closing,
+}
+
+pub(super) fn run(
+    addr: SocketAddr,
+    pid: Option<u32>,
+    concurrency: usize,
+    span: Span,
+) -> BenchResult<Sample> {
+    let mut pool = ConnPool::new()?;
+    let mut states = Vec::new();
+    for _ in 0..concurrency {
+        states.push(Some(State::Connecting(Instant::now())));
+        pool.connect(addr, BufferSize::Small)?;
+    }
+    let close = wire::close_session();
+    let mut meter = Meter::new(pid);
+    let mut sessions = 0;
+    let start = Instant::now();
+    let mut last_progress = start;
+    let mut finished = Vec::new();
+    loop {
+        let now = Instant::now();
+        if !meter.running && now - start >= span.warm_up {
+            meter.start(now)?;
+        }
+        if now - start >= span.warm_up + span.measure && meter.recorded() > 0 {
+            meter.stop(now)?;
+            return meter.into_sample_with_ops(sessions);
+        }
+        finished.clear();
+        pool.poll_once(Duration::from_millis(200), |slot, event, out| {
+            match (event, states[slot].take()) {
+                (ConnEvent::Frame(frame), Some(State::Connecting(since))) => {
+                    wire::parse_connect_response(frame)?;
+                    if meter.running {
+                        meter.record(u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX));
+                    }
+                    wire::put_request(out, &close, 1);
+                    states[slot] = Some(State::Closing);
+                }
+                (ConnEvent::Frame(frame), Some(State::Closing)) => {
+                    let header = wire::Cursor::new(frame).header()?;
+                    ensure!(
+                        header.xid == 1 && header.err == 0 && frame.len() == 16,
+                        "odd reply to closeSession: {header:?}"
+                    );
+                    sessions += u64::from(meter.running);
+                    finished.push(slot);
+                }
+                (ConnEvent::Frame(_), None) => {
+                    return Err(BenchError::Validation(
+                        "a frame after the reply to closeSession".into(),
+                    ));
+                }
+                // The server closes after its reply; before it, a session was lost.
+                (ConnEvent::Closed, None) => {}
+                (ConnEvent::Closed, Some(_)) => {
+                    return Err(BenchError::Validation(
+                        "a connection was closed before closeSession was answered".into(),
+                    ));
+                }
+            }
+            Ok(())
+        })?;
+        for slot in finished.drain(..) {
+            last_progress = now;
+            pool.close(slot);
+            states[slot] = Some(State::Connecting(Instant::now()));
+            pool.reconnect(slot, addr, BufferSize::Small)?;
+        }
+        if last_progress.elapsed() > REPLY_TIMEOUT {
+            return Err(BenchError::TimedOut("no session ended for a minute".into()));
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! `cp`: nodes that are copied to another place, or to other servers.
+
+use zk_client::{Acl, Client, CreateMode, Id, Perms};
+
+use crate::support::{Fixture, zk};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    client.create("/app", "top").await.unwrap();
+    client.create("/app/binary", vec![0xff, 0]).await.unwrap();
+    let (perms, id) = (Perms::ALL, Id::new("ip", "127.0.0.1"));
+    let acl = vec![Acl { perms, id }];
+    let create = client.create("/app/local", "").acl(acl.clone());
+    create.await.unwrap();
+    let create = client.create("/app/here", "").mode(CreateMode::Ephemeral);
+    create.await.unwrap();
+
+    assert_eq!(fixture.zk_ok(&["cp", "/app", "/one"]), "1 created\n");
+    assert_eq!(fixture.zk_ok(&["ls", "/one"]), "");
+    let copy = ["cp", "-r", "/app", "/x/copy"];
+    let first = fixture.zk_ok(&copy);
+    assert_eq!(first, "3 created, 1 ephemeral and left out\n");
+    let again = fixture.zk_ok(&copy);
+    assert_eq!(again, "3 unchanged, 1 ephemeral and left out\n");
+    client.sync("/").await.unwrap();
+    let binary = client.get_data("/x/copy/binary").await.unwrap();
+    assert_eq!(binary.data, vec![0xff, 0]);
+    let copied = client.get_acl("/x/copy/local").await.unwrap();
+    assert_eq!(copied.acl, acl);
+
+    client.set_data("/x/copy/binary", "other").await.unwrap();
+    let rejected = fixture.zk(&copy);
+    assert_eq!(
+        (rejected.status, &*rejected.stderr),
+        (
+            1,
+            "zk: /x/copy/binary: the node exists with other data or another access list; --overwrite replaces them; \
+             nothing was written\n"
+        )
+    );
+    assert_eq!(
+        fixture.zk_ok(&["cp", "-r", "--overwrite", "/app", "/x/copy", "-o", "json"]),
+        "{\"created\":0,\"ephemeral\":1,\"overwritten\":1,\"path\":\"/x/copy\",\"unchanged\":2}\n"
+    );
+}
+
+#[test]
+fn cp_copies_tree_to_another_ensemble() {
+    let (source, target) = (Fixture::start(), Fixture::start());
+    source.zk_ok(&["create", "-p", "/app/a/b", "x"]);
+    let to = target.addr.to_string();
+    assert_eq!(
+        source.zk_ok(&["cp", "-r", "/app", "--to", &to]),
+        "3 created\n"
+    );
+    assert_eq!(target.zk_ok(&["get", "/app/a/b"]), "x");
+
+    let chrooted = format!("{to}/app");
+    let copy = ["cp", "-r", "/", "/all", "--to", &chrooted];
+    assert_eq!(source.zk_ok(&copy), "4 created\n");
+    assert_eq!(target.zk_ok(&["ls", "/app/all"]), "app\n");
+
+    // What is wrong with the others is said of them.
+    let missing = source.zk(&["cp", "/app", "--to", &format!("{to}/no")]);
+    let expected = format!(
+        "zk: /app: the path behind the servers, of --to, does not exist; create it without naming it there, \
+         as in zk -s {to} create -p /no; nothing was written\n"
+    );
+    assert_eq!((missing.status, missing.stderr), (1, expected));
+}
+
+#[test]
+fn cp_rejects_destination_inside_source() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "-p", "/app/a/b", "x"]);
+    for to in ["/app", "/app/a/copy"] {
+        let rejected = fixture.zk(&["cp", "-r", "/app", to]);
+        let expected = format!(
+            "zk: {to}: this is a part of what is copied; name another place; nothing was written\n"
+        );
+        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+    }
+    assert_eq!(fixture.zk_ok(&["cp", "/app/a/b", "/app/c"]), "1 created\n");
+    // A name that only begins in the same way is another place.
+    assert_eq!(fixture.zk_ok(&["cp", "-r", "/app", "/app2"]), "4 created\n");
+
+    // The same server by another name, and behind a path.
+    let alias = format!("localhost:{}", fixture.addr.port());
+    let chrooted = format!("{alias}/app/a");
+    for copy in [
+        ["cp", "-r", "/app", "/app/a/b/copy", "--to", &alias],
+        ["cp", "-r", "/app", "/b/copy", "--to", &chrooted],
+    ] {
+        let rejected = fixture.zk(&copy);
+        let expected = format!(
+            "zk: {}: this is a part of what is copied; name another place; nothing was written\n",
+            copy[3]
+        );
+        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+    }
+    // What told that is gone.
+    assert_eq!(fixture.zk_ok(&["ls", "/"]), "app\napp2\nzookeeper\n");
+}
+
+/// All nodes of a transaction were created at the same time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cp_distinguishes_nodes_created_in_same_transaction() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let mut multi = client.multi();
+    for path in ["/one", "/one/a", "/two"] {
+        multi.create(path, "");
+    }
+    multi.commit().await.unwrap();
+    let copied = "1 created, 1 unchanged\n";
+    assert_eq!(fixture.zk_ok(&["cp", "-r", "/one", "/two"]), copied);
+    let alias = format!("localhost:{}", fixture.addr.port());
+    let copy = ["cp", "-r", "/one", "/two", "--to", &alias];
+    assert_eq!(fixture.zk_ok(&copy), "2 unchanged\n");
+}
+
+#[test]
+fn cp_writes_nothing_if_it_would_overwrite_source() {
+    let fixture = Fixture::start();
+    for (path, data) in [("/v", "v"), ("/v/b", "b"), ("/v/b/b", "bb")] {
+        fixture.zk_ok(&["create", path, data]);
+    }
+    let alias = format!("localhost:{}", fixture.addr.port());
+    let copy = ["cp", "-r", "--overwrite", "/v/b", "/v"];
+    for extra_args in [&[][..], &["--to", &alias]] {
+        let rejected = fixture.zk(&[&copy, extra_args].concat());
+        let expected = "zk: /v: the copy of /v/b/b would replace /v/b, which is copied; name another place; nothing was written\n";
+        assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
+        assert_eq!(fixture.zk_ok(&["get", "/v"]), "v");
+        assert_eq!(fixture.zk_ok(&["get", "/v/b"]), "b");
+    }
+    // Without such a node all fits in.
+    fixture.zk_ok(&["deleteall", "/v/b/b"]);
+    fixture.zk_ok(&["create", "/v/b/c"]);
+    assert_eq!(fixture.zk_ok(&copy), "1 created, 1 overwritten\n");
+    assert_eq!(fixture.zk_ok(&["ls", "/v"]), "b\nc\n");
+}
+
+/// New data never are where those can read them who may only read the old ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let make_acl = |perms, id| vec![Acl { perms, id }];
+    let restricted = make_acl(Perms::ALL, Id::new("ip", "127.0.0.1"));
+    let create = client.create("/secret", "s").acl(restricted.clone());
+    create.await.unwrap();
+    let copy = |to: &str| fixture.zk(&["cp", "--overwrite", "/secret", to]);
+    let anyone = |perms| make_acl(perms, Id::anyone());
+    // The first user may not change the list, and the second one not the data.
+    for (path, perms) in [
+        ("/no-list", Perms::READ | Perms::WRITE),
+        ("/no-data", Perms::READ | Perms::ADMIN),
+    ] {
+        let create = client.create(path, "old").acl(anyone(perms));
+        create.await.unwrap();
+        let rejected = copy(path);
+        let expected = format!(
+            "zk: {path}: no permission; --auth SCHEME:CREDENTIALS adds credentials; nothing was written\n"
+        );
+        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+        client.sync("/").await.unwrap();
+        assert_eq!(client.get_data(path).await.unwrap().data, "old");
+        assert_eq!(client.get_acl(path).await.unwrap().acl, anyone(perms));
+    }
+    // As an overwrite leaves it that was interrupted.
+    let interim_acl = anyone(Perms::WRITE | Perms::ADMIN);
+    let create = client.create("/between", "old").acl(interim_acl);
+    create.await.unwrap();
+    let completed = copy("/between");
+    assert_eq!(
+        (&*completed.stderr, &*completed.stdout_text()),
+        ("", "1 overwritten\n")
+    );
+    client.sync("/").await.unwrap();
+    assert_eq!(client.get_data("/between").await.unwrap().data, "s");
+    assert_eq!(client.get_acl("/between").await.unwrap().acl, restricted);
+}
+
+#[test]
+fn cp_rejects_ephemeral_destination() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/app"]);
+    let mut owner = fixture.spawn_zk(&["create", "-e", "/held"]);
+    assert_eq!(owner.read_line(), "/held");
+    for extra_args in [&[][..], &["--overwrite"]] {
+        let rejected = fixture.zk(&[&["cp", "/app", "/held"], extra_args].concat());
+        assert_eq!(rejected.status, 1);
+        let expected = "zk: /held: the node exists and is ephemeral";
+        assert!(rejected.stderr.starts_with(expected), "{}", rejected.stderr);
+    }
+}
+
+#[test]
+fn failed_cp_reports_number_of_nodes_written() {
+    let fixture = Fixture::start();
+    for path in ["/app", "/app/a", "/app/b", "/app/c"] {
+        fixture.zk_ok(&["create", path, "new"]);
+    }
+    fixture.zk_ok(&["create", "-p", "/copy/b", "old"]);
+    fixture.zk_ok(&["set", "/copy", "new"]);
+    let rejected = fixture.zk(&["cp", "-r", "/app", "/copy"]);
+    assert_eq!(rejected.status, 1);
+    let expected = "--overwrite replaces them; 2 nodes were written\n";
+    assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
+    assert_eq!(fixture.zk_ok(&["ls", "/copy"]), "a\nb\nc\n");
+
+    // So it does if it cannot read on.
+    fixture.zk_ok(&["setAcl", "/app/b", "world:anyone:cdwa"]);
+    let rejected = fixture.zk(&["cp", "-r", "/app", "/other"]);
+    assert_eq!(rejected.status, 1);
+    let expected =
+        "/app/b: no permission; --auth SCHEME:CREDENTIALS adds credentials; 1 node was written\n";
+    assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
+}
+
+#[test]
+fn target_ensemble_accepts_separate_credentials() {
+    let (source, target) = (Fixture::start(), Fixture::start());
+    source.zk_ok(&["create", "/app", "x"]);
+    target.zk_ok(&["create", "/eve"]);
+    target.zk_ok(&[
+        "setAcl",
+        "/eve",
+        "digest:eve:EdwV5NjKeVoXuRpvkwO//SvEK2w=:cdrwa",
+    ]);
+    let to = target.addr.to_string();
+    let copy = ["cp", "/app", "/eve/app", "--to", &to];
+    let rejected = source.zk(&[&copy[..], &["--auth", "digest:bob:secret"]].concat());
+    let expected = "zk: /eve/app: no permission; --to-auth SCHEME:CREDENTIALS names another user; nothing was written\n";
+    assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
+    let eve = "digest:eve:other";
+    let copied = source.zk_ok(&[&copy[..], &["--to-auth", eve]].concat());
+    assert_eq!(copied, "1 created\n");
+    let diff = ["diff", "/app", "/eve", "--to", &to];
+    let differs = source.zk(&[&diff[..], &["--to-auth", eve]].concat());
+    assert_eq!((differs.status, &*differs.stderr), (1, ""));
+    // Other users of the host see no environment.
+    let mut command = zk(source.addr, &copy);
+    let copied = command.env("ZK_TO_AUTH", eve).output().unwrap();
+    assert_eq!(String::from_utf8(copied.stdout).unwrap(), "1 unchanged\n");
+}
+
+#[test]
+fn cp_rejects_destination_with_trailing_slash() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a", "x"]);
+    fixture.zk_ok(&["create", "/old", "y"]);
+    let rejected = fixture.zk(&["cp", "--overwrite", "/a", "/old/"]);
+    assert_eq!(rejected.status, 2);
+    assert!(
+        rejected.stderr.contains("that of the copy itself"),
+        "{}",
+        rejected.stderr
+    );
+    assert_eq!(fixture.zk_ok(&["get", "/old"]), "y");
+    let other = Fixture::start();
+    let missing = fixture.zk(&["diff", "/a", "--to", &other.addr.to_string()]);
+    assert!(
+        missing
+            .stderr
+            .contains("does not exist on the servers of --to"),
+        "{}",
+        missing.stderr
+    );
+}

@@ -1,0 +1,67 @@
+//! Numbers that many clients set, or add to.
+
+use testkit::curator::Curator;
+
+use crate::support::Fixture;
+
+#[test]
+fn count_supports_get_set_and_watch() {
+    let fixture = Fixture::start();
+    let missing = fixture.zk(&["count", "/a", "get"]);
+    assert_eq!(missing.status, 1);
+    assert_eq!(
+        missing.stderr,
+        "zk: /a: the node does not exist; ls shows which there are\n"
+    );
+    assert_eq!(fixture.zk_ok(&["ls", "/"]), "zookeeper\n");
+    assert_eq!(fixture.zk_ok(&["count", "/a", "set", "42"]), "");
+    // Curator's bytes.
+    assert_eq!(fixture.zk(&["get", "/a"]).stdout, [0, 0, 0, 42]);
+    let mut watch = fixture.spawn_zk(&["count", "/a", "watch"]);
+    assert_eq!(watch.read_line(), "42");
+    fixture.zk_ok(&["count", "/a", "set", "-5"]);
+    assert_eq!(watch.read_line(), "-5");
+    assert_eq!(fixture.zk_ok(&["count", "/a", "get"]), "-5\n");
+    let json = fixture.zk_ok(&["count", "/a", "get", "-o", "json"]);
+    assert_eq!(json, "{\"number\":\"-5\",\"path\":\"/a\"}\n");
+    let too_large = fixture.zk(&["count", "/a", "set", "2147483648"]);
+    assert_eq!(too_large.status, 2, "{}", too_large.stderr);
+}
+
+#[test]
+fn atomic_long_supports_get_set_add_and_cas() {
+    let fixture = Fixture::start();
+    let atomic = |args: &[&str]| fixture.zk(&[&["atomic-long", "/a"], args].concat());
+    assert_eq!(atomic(&["get"]).stdout_text(), "0\n");
+    assert_eq!(atomic(&["add", "-7"]).stdout_text(), "-7\n");
+    assert_eq!(atomic(&["cas", "-7", "-8"]).status, 0);
+    let mismatch = atomic(&["cas", "-7", "9"]);
+    assert_eq!(mismatch.status, 75);
+    assert_eq!(
+        mismatch.stderr,
+        "zk: /a: the number is not -7; get shows what it is\n"
+    );
+    assert_eq!(atomic(&["get"]).stdout_text(), "-8\n");
+    assert_eq!(atomic(&["set", "9223372036854775807"]).stdout_text(), "");
+    let overflow = atomic(&["add", "1"]);
+    assert_eq!(overflow.status, 1);
+    assert!(
+        overflow.stderr.contains("out of the range"),
+        "{}",
+        overflow.stderr
+    );
+    // What one command leaves behind does not hold up who deletes the number.
+    fixture.zk_ok(&["delete", "/a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
+async fn atomic_long_is_shared_with_curator() {
+    let fixture = Fixture::start();
+    let atomic = |args: &[&str]| fixture.zk(&[&["atomic-long", "/a"], args].concat());
+    let curator = Curator::shared().unwrap();
+    let java = curator.connect(fixture.addr).await;
+    assert_eq!(java.add("long", "/a", 5, 1).await, 5);
+    assert_eq!(atomic(&["add", "-6"]).stdout_text(), "-1\n");
+    assert_eq!(java.add("long", "/a", -1, 1).await, -2);
+}

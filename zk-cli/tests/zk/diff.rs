@@ -1,0 +1,81 @@
+//! `diff`: what two trees do not have in common.
+
+use zk_client::{Acl, Client, Id, Perms};
+
+use crate::support::Fixture;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diff_reports_missing_nodes_and_data_and_acl_changes() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    client.create("/one", "").await.unwrap();
+    // The order of paths as text is another one than that of trees.
+    for path in ["a", "a-b", "a/x", "a/x/y", "b", "c", "c/z", "d"] {
+        let create = client.create(format!("/one/{path}"), "1\n2\n");
+        create.await.unwrap();
+    }
+    assert_eq!(fixture.zk_ok(&["cp", "-r", "/one", "/two"]), "9 created\n");
+    assert_eq!(fixture.zk_ok(&["diff", "/one", "/two"]), "");
+
+    fixture.zk_ok(&["deleteall", "/one/a-b"]);
+    fixture.zk_ok(&["deleteall", "/two/a/x"]);
+    fixture.zk_ok(&["create", "/two/a/w"]);
+    client.set_data("/two/b", "1\n3\n").await.unwrap();
+    client.set_data("/two/c/z", vec![0xff]).await.unwrap();
+    let (perms, id) = (Perms::READ, Id::new("world", "anyone"));
+    client
+        .set_acl("/two/d", vec![Acl { perms, id }])
+        .await
+        .unwrap();
+    let differs = fixture.zk(&["diff", "/one", "/two"]);
+    assert_eq!((differs.status, &*differs.stderr), (1, ""));
+    assert_eq!(
+        differs.stdout_text(),
+        "Only in /two/a: w\n\
+         Only in /one/a: x\n\
+         Only in /two: a-b\n\
+         --- /one/b\n+++ /two/b\n@@ -1,2 +1,2 @@\n 1\n-2\n+3\n\
+         Binary data of /one/c/z and /two/c/z differs\n\
+         --- /one/d (access list)\n+++ /two/d (access list)\n@@ -1 +1 @@\n-world:anyone:cdrwa\n+world:anyone:r\n"
+    );
+    let brief = fixture.zk(&["diff", "-q", "/one/b", "/two/b"]);
+    let expected = "Data of /one/b and /two/b differs\n".to_owned();
+    assert_eq!((brief.status, brief.stdout_text()), (1, expected));
+    let json = fixture.zk(&["diff", "-o", "json", "/one/a", "/two/a"]);
+    assert_eq!(
+        json.stdout_text(),
+        "{\"difference\":\"only\",\"in\":\"second\",\"path\":\"/w\"}\n{\"difference\":\"only\",\"in\":\"first\",\"path\":\"/x\"}\n"
+    );
+
+    let missing = fixture.zk(&["diff", "/one", "/three"]);
+    let expected = "zk: /three: the node does not exist; ls shows which there are\n".to_owned();
+    assert_eq!((missing.status, missing.stderr), (2, expected));
+}
+
+#[test]
+fn diff_compares_trees_across_ensembles() {
+    let (source, target) = (Fixture::start(), Fixture::start());
+    source.zk_ok(&["create", "-p", "/app/a/b", "x"]);
+    let mut owner = source.spawn_zk(&["create", "-e", "/app/here"]);
+    assert_eq!(owner.read_line(), "/app/here");
+    let to = target.addr.to_string();
+    source.zk_ok(&["cp", "-r", "/", "--to", &to]);
+    // Neither ephemeral nodes nor those of ZooKeeper itself are compared.
+    assert_eq!(source.zk_ok(&["diff", "/", "--to", &to]), "");
+    let all = source.zk(&["diff", "--ephemeral", "/", "--to", &to]);
+    assert_eq!(
+        (all.status, &*all.stdout_text()),
+        (1, "Only in /app: here\n")
+    );
+
+    // What the user names is.
+    let named = source.zk(&["diff", "/app/here", "/app/a/b"]);
+    assert_eq!(named.status, 1, "{}", named.stderr);
+
+    target.zk_ok(&["create", "/app/b"]);
+    let other = source.zk(&["diff", "/", "--to", &to]);
+    let expected = format!("Only in {to}/app: b\n");
+    assert_eq!((other.status, other.stdout_text()), (1, expected));
+    let missing = source.zk(&["diff", "/app", "/no", "--to", &to]);
+    assert_eq!(missing.status, 2, "{}", missing.stderr);
+}

@@ -1,0 +1,97 @@
+//! Services: instances that are registered while a command runs, found and followed.
+
+use crate::support::Fixture;
+
+#[test]
+fn discover_registers_queries_and_watches_instances() {
+    let fixture = Fixture::start();
+    let query = ["discover", "/services", "query", "--name", "web"];
+    assert_eq!(fixture.zk_ok(&query), "");
+    let json = [&query[..], &["-o", "json"]].concat();
+    assert_eq!(fixture.zk_ok(&json), "[]\n");
+    let watch = ["discover", "/services", "watch", "--name", "web"];
+    let mut watch = fixture.spawn_zk(&watch);
+    assert_eq!(watch.read_line(), "watching /services/web");
+
+    let register = ["discover", "/services", "register", "--name", "web", "--id"];
+    let ada = ["ada", "--address", "10.0.0.7", "--port", "8080"];
+    let mut ada = fixture.spawn_zk(&[&register[..], &ada].concat());
+    assert_eq!(ada.read_line(), "present /services/web/ada");
+    assert_eq!(watch.read_line(), "added\tada\t10.0.0.7\t8080\t-\t-");
+    let data = fixture.zk_ok(&["get", "/services/web/ada"]);
+    let start = r#"{"name":"web","id":"ada","address":"10.0.0.7","port":8080,"sslPort":null,"payload":null,"#;
+    assert!(data.starts_with(start), "{data}");
+    assert!(
+        data.ends_with(r#""serviceType":"DYNAMIC","uriSpec":null}"#),
+        "{data}"
+    );
+
+    let ben = ["ben", "--ssl-port", "8443", "--payload", r#"{"zone":"b"}"#];
+    let script = ["--", "sh", "-c", "echo ready; read line; exit 3"];
+    let mut ben = fixture.spawn_zk(&[&register[..], &ben, &script].concat());
+    assert_eq!(ben.read_line(), "ready");
+    assert_eq!(ben.read_stderr_line(), "present /services/web/ben");
+    let line = watch.read_line();
+    let fields: Vec<_> = line.split('\t').collect();
+    assert_eq!(fields[..2], ["added", "ben"]);
+    assert!(fields[2].parse::<std::net::IpAddr>().is_ok(), "{line}");
+    assert_eq!(fields[3..], ["-", "8443", r#"{"zone":"b"}"#]);
+
+    // A node that holds no instance is told, and hides no other one.
+    fixture.zk_ok(&["create", "/services/web/cleo", "on"]);
+    let output = fixture.zk(&query);
+    assert_eq!(output.status, 0, "{}", output.stderr);
+    assert_eq!(
+        output.stdout_text(),
+        format!("ada\t10.0.0.7\t8080\t-\t-\n{}\n", &line["added\t".len()..])
+    );
+    assert!(
+        output.stderr.starts_with("zk: /services/web/cleo: "),
+        "{}",
+        output.stderr
+    );
+    fixture.zk_ok(&["delete", "/services/web/cleo"]);
+    let disabled = r#"{"name":"web","id":"ada","enabled":false}"#;
+    fixture.zk_ok(&["set", "/services/web/ada", disabled]);
+    assert_eq!(watch.read_line(), "changed\tada\t-\t-\t-\t-\tdisabled");
+    let found = fixture.zk_ok(&json);
+    assert!(found.contains(r#""enabled":false,"id":"ada""#), "{found}");
+    assert!(found.contains(r#""payload":{"zone":"b"}"#), "{found}");
+
+    ben.write_stdin(b"\n");
+    assert_eq!(ben.finish().status, 3);
+    assert!(watch.read_line().starts_with("removed\tben\t"));
+    ada.signal("TERM");
+    assert_eq!(ada.finish().status, 0);
+    assert_eq!(watch.read_line(), "removed\tada\t-\t-\t-\t-\tdisabled");
+    assert_eq!(fixture.zk_ok(&query), "");
+}
+
+#[test]
+fn discover_register_rejects_invalid_arguments() {
+    let fixture = Fixture::start();
+    let register = |args: &[&str]| {
+        let register = ["discover", "/services", "register"];
+        fixture.zk(&[&register[..], args].concat())
+    };
+    let bad_name = register(&["--name", "a/b", "--id", "c"]);
+    assert_eq!(bad_name.status, 1);
+    assert!(bad_name.stderr.contains("no slash"), "{}", bad_name.stderr);
+    let bad_payload = register(&["--name", "a", "--id", "b", "--payload", "text"]);
+    assert_eq!(bad_payload.status, 2);
+    assert!(
+        bad_payload.stderr.contains("text is written with quotes"),
+        "{}",
+        bad_payload.stderr
+    );
+    let bad_port = register(&["--name", "a", "--id", "b", "--port", "65536"]);
+    assert_eq!(bad_port.status, 2, "{}", bad_port.stderr);
+    let misplaced_path = fixture.zk(&["discover", "register", "/services", "--name", "a"]);
+    assert!(
+        misplaced_path
+            .stderr
+            .contains("the path comes first: zk discover /services register|query|watch"),
+        "{}",
+        misplaced_path.stderr
+    );
+}

@@ -1,0 +1,282 @@
+//! Commands that take part in the election of a leader, also beside Java programs.
+
+use testkit::curator::{Curator, Recipe};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
+
+use crate::support::{Fixture, Process};
+
+const COMMANDS: [&str; 2] = ["latch", "elect"];
+/// With Curator's class, and a command that does not exclude it.
+const CURATOR_CASES: [(&str, Recipe, &str); 2] = [
+    ("latch", Recipe::LeaderLatch, "elect"),
+    ("elect", Recipe::LeaderSelector, "latch"),
+];
+
+/// Waits for the line that says so, and returns the token.
+fn expect_leader(line: &str, id: &str) -> u64 {
+    let token = line.strip_prefix(&format!("leader /a id={id} token="));
+    let token = token.unwrap_or_else(|| panic!("{id} does not lead: {line}"));
+    token.parse().expect("a number")
+}
+
+fn wait_for_candidates(fixture: &Fixture, count: usize) {
+    wait_until("all are in the queue", || {
+        fixture.zk_ok(&["participants", "/a"]).lines().count() == count
+    });
+}
+
+/// Deletes the leader's node, and none that comes after it.
+fn delete_leader_node(fixture: &Fixture) {
+    let rows = fixture.zk_ok(&["participants", "/a"]);
+    let leader = rows.split('\t').nth(1).expect("somebody leads");
+    fixture.zk_ok(&["delete", &format!("/a/{leader}")]);
+}
+
+#[test]
+fn leader_runs_command_and_propagates_exit_status() {
+    let fixture = Fixture::start();
+    let script = "cat; echo $ZK_FENCING_TOKEN; exit 7";
+    for command in COMMANDS {
+        let args = [command, "/a", "--id", "one", "--", "sh", "-c", script];
+        let output = fixture.zk_with_input(b"input ", &args);
+        let token = expect_leader(output.stderr.trim_end(), "one");
+        assert_eq!(
+            (output.status, output.stdout_text()),
+            (7, format!("input {token}\n"))
+        );
+        // The leadership is given back, and not only about to be.
+        let next = fixture.zk(&[command, "/a", "--id", "two", "--try", "--", "true"]);
+        assert!(expect_leader(next.stderr.trim_end(), "two") > token);
+        assert_eq!(next.status, 0);
+    }
+}
+
+#[test]
+fn leader_without_command_leads_until_eof_or_signal() {
+    let fixture = Fixture::start();
+    for command in COMMANDS {
+        for release_by in ["input", "TERM"] {
+            let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one"]);
+            expect_leader(&leader.read_line(), "one");
+            // The timeout is real, so the quick run waits for it only once per command.
+            let wait_options = [&["--try"][..], &["--timeout", "2s"]];
+            for wait in wait_options.into_iter().take(if release_by == "input" {
+                2
+            } else {
+                testkit::scaled(1, 2)
+            }) {
+                let rejected = fixture.zk(&[&[command, "/a", "--id", "two"], wait].concat());
+                assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+            }
+            let mut next = fixture.spawn_zk(&[command, "/a", "--id", "two", "-o", "json"]);
+            wait_for_candidates(&fixture, 2);
+            match release_by {
+                "input" => leader.close_stdin(),
+                signal => leader.signal(signal),
+            }
+            assert_eq!(leader.finish().status, 0);
+            let line = next.read_line();
+            let start = r#"{"event":"leader","id":"two","path":"/a","token":"#;
+            assert!(line.starts_with(start), "{line}");
+            next.close_stdin();
+            assert_eq!(next.finish().status, 0);
+        }
+    }
+}
+
+#[test]
+fn leader_next_option_selects_successor() {
+    let fixture = Fixture::start();
+    for command in COMMANDS {
+        let start = |id: &str| fixture.spawn_zk(&[command, "/a", "--id", id]);
+        let mut one = start("one");
+        expect_leader(&one.read_line(), "one");
+        let mut two = start("two");
+        wait_for_candidates(&fixture, 2);
+        let mut three = start("three");
+        wait_for_candidates(&fixture, 3);
+
+        let rejected = fixture.zk(&["leader", "/a", "--next", "nobody"]);
+        assert_eq!(rejected.status, 1);
+        let reason = "has the id \"nobody\"";
+        assert!(rejected.stderr.contains(reason), "{}", rejected.stderr);
+        fixture.zk_ok(&["leader", "/a", "--next", "three"]);
+        expect_leader(fixture.zk_ok(&["leader", "/a"]).trim_end(), "one");
+        // The one that was ahead queues again.
+        wait_for_candidates(&fixture, 3);
+        one.signal("TERM");
+        assert_eq!(one.finish().status, 0);
+        for (id, leader) in [("three", &mut three), ("two", &mut two)] {
+            expect_leader(&leader.read_line(), id);
+            leader.signal("TERM");
+        }
+        for process in [two, three] {
+            assert_eq!(process.finish().status, 0);
+        }
+    }
+}
+
+#[test]
+fn next_candidate_takes_over_when_leader_is_killed() {
+    let fixture = Fixture::start();
+    for command in COMMANDS {
+        let start = |id: &str| -> Process {
+            fixture.spawn_zk(&["--session-timeout", "3s", command, "/a", "--id", id])
+        };
+        let mut leader = start("one");
+        let token = expect_leader(&leader.read_line(), "one");
+        let mut next = start("two");
+        wait_for_candidates(&fixture, 2);
+        leader.signal("KILL");
+        assert!(expect_leader(&next.read_line(), "two") > token);
+        next.close_stdin();
+        assert_eq!(next.finish().status, 0);
+    }
+}
+
+#[test]
+fn deleting_leader_node_reports_loss_and_stops_command() {
+    let fixture = Fixture::start();
+    for command in COMMANDS {
+        let args = [command, "/a", "--id", "one"];
+        let script = ["--", "sh", "-c", "echo ready; read line"];
+        let mut without_command = fixture.spawn_zk(&args);
+        expect_leader(&without_command.read_line(), "one");
+        fixture.zk_ok(&["deleteall", "/a"]);
+        assert_eq!(without_command.read_line(), "lost /a reason=node-deleted");
+        assert_eq!(without_command.finish().status, 76);
+
+        let mut with_command = fixture.spawn_zk(&[&args[..], &script].concat());
+        assert_eq!(with_command.read_line(), "ready");
+        expect_leader(&with_command.read_stderr_line(), "one");
+        fixture.zk_ok(&["deleteall", "/a"]);
+        // To wait for its end would end its input, and so the command.
+        wait_until("it has ended", || with_command.has_exited());
+        let output = with_command.finish();
+        let expected = "lost /a reason=node-deleted\n\
+                    zk: /a: lost, because its node was deleted; the command was stopped, run it again\n";
+        assert_eq!((output.status, output.stderr.as_str()), (76, expected));
+    }
+}
+
+#[test]
+fn auto_requeue_rejoins_after_command_exit_or_leadership_loss() {
+    let fixture = Fixture::start();
+    let args = ["elect", "/a", "--id", "one", "--auto-requeue"];
+    let script = "echo ready; read line; echo $line; test $line = done";
+    let script = ["--", "sh", "-c", script];
+    let mut requeuing = fixture.spawn_zk(&[&args[..], &script].concat());
+    let first = expect_leader(&requeuing.read_stderr_line(), "one");
+    // Others have their turn in between.
+    let mut other = fixture.spawn_zk(&["elect", "/a", "--id", "two"]);
+    wait_for_candidates(&fixture, 2);
+    requeuing.write_stdin(b"done\n");
+    assert_eq!(
+        [requeuing.read_line(), requeuing.read_line()],
+        ["ready", "done"]
+    );
+    let between = expect_leader(&other.read_line(), "two");
+    wait_for_candidates(&fixture, 2);
+    other.close_stdin();
+    assert_eq!(other.finish().status, 0);
+    let second = expect_leader(&requeuing.read_stderr_line(), "one");
+    assert!(first < between && between < second);
+    requeuing.write_stdin(b"failed\n");
+    assert_eq!(
+        [requeuing.read_line(), requeuing.read_line()],
+        ["ready", "failed"]
+    );
+    let third = expect_leader(&requeuing.read_stderr_line(), "one");
+    assert!(second < third);
+    assert_eq!(requeuing.read_line(), "ready");
+    delete_leader_node(&fixture);
+    assert_eq!(requeuing.read_stderr_line(), "lost /a reason=node-deleted");
+    assert!(expect_leader(&requeuing.read_stderr_line(), "one") > third);
+    assert_eq!(requeuing.read_line(), "ready");
+    requeuing.signal("TERM");
+    // To wait for its end would end its input, too.
+    wait_until("it has ended", || requeuing.has_exited());
+    let output = requeuing.finish();
+    assert_eq!(output.status, 128 + 15, "{}", output.stderr);
+
+    let mut without_command = fixture.spawn_zk(&args);
+    let first = expect_leader(&without_command.read_line(), "one");
+    delete_leader_node(&fixture);
+    assert_eq!(without_command.read_line(), "lost /a reason=node-deleted");
+    assert!(expect_leader(&without_command.read_line(), "one") > first);
+    without_command.close_stdin();
+    assert_eq!(without_command.finish().status, 0);
+}
+
+#[test]
+fn signal_cancels_wait_with_or_without_auto_requeue() {
+    let fixture = Fixture::start();
+    let mut leader = fixture.spawn_zk(&["elect", "/a", "--id", "one"]);
+    expect_leader(&leader.read_line(), "one");
+    for (option, status) in [(&["--auto-requeue"][..], 0), (&[], 75)] {
+        let args = [&["elect", "/a", "--id", "two"], option].concat();
+        let waiter = fixture.spawn_zk(&args);
+        wait_for_candidates(&fixture, 2);
+        waiter.signal("TERM");
+        assert_eq!(waiter.finish().status, status);
+        wait_for_candidates(&fixture, 1);
+    }
+}
+
+#[test]
+fn leader_watch_reports_leadership_changes() {
+    let fixture = Fixture::start();
+    let no_leader = fixture.zk(&["leader", "/a"]);
+    let expected = "zk: /a: nobody leads; with --watch this waits for a leader\n";
+    assert_eq!((no_leader.status, no_leader.stderr.as_str()), (1, expected));
+    let mut text = fixture.spawn_zk(&["leader", "/a", "--watch"]);
+    let mut json = fixture.spawn_zk(&["leader", "/a", "--watch", "-o", "json"]);
+    assert_eq!(text.read_line(), "no-leader /a");
+    assert_eq!(json.read_line(), r#"{"event":"no-leader","path":"/a"}"#);
+    for command in COMMANDS {
+        let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one\ttwo"]);
+        let token = expect_leader(&leader.read_line(), r"one\ttwo");
+        assert_eq!(expect_leader(&text.read_line(), r"one\ttwo"), token);
+        let expected =
+            format!(r#"{{"event":"leader","id":"one\ttwo","path":"/a","token":{token}}}"#);
+        assert_eq!(json.read_line(), expected);
+        leader.close_stdin();
+        assert_eq!(leader.finish().status, 0);
+        assert_eq!(text.read_line(), "no-leader /a");
+        assert_eq!(json.read_line(), r#"{"event":"no-leader","path":"/a"}"#);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
+async fn elections_interoperate_with_curator() {
+    let curator = Curator::shared().unwrap();
+    for &(command, recipe, incompatible) in &CURATOR_CASES {
+        let fixture = Fixture::start();
+        let java = curator.connect(fixture.addr).await;
+        let held = java.acquire(recipe, "/a", WAIT_TIMEOUT).await;
+        let java_token = held.expect("nobody else leads").czxid.unsigned_abs();
+        let observed = fixture.zk_ok(&["leader", "/a"]);
+        assert_eq!(expect_leader(observed.trim_end(), java.name()), java_token);
+        let mut cli = fixture.spawn_zk(&[command, "/a", "--id", "ours"]);
+        wait_for_candidates(&fixture, 2);
+        let ids = java.participants(recipe, "/a").await;
+        assert_eq!(ids, [java.name(), "ours"]);
+        java.release(recipe, "/a").await;
+        assert!(expect_leader(&cli.read_line(), "ours") > java_token);
+        let observed = fixture.zk_ok(&["leader", "/a"]);
+        assert!(expect_leader(observed.trim_end(), "ours") > java_token);
+        let rejected = fixture.zk(&[incompatible, "/a", "--id", "other", "--", "true"]);
+        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+
+        let (acquired, ()) = tokio::join!(java.acquire(recipe, "/a", WAIT_TIMEOUT), async {
+            tokio::task::block_in_place(|| {
+                wait_for_candidates(&fixture, 2);
+                cli.close_stdin();
+                assert_eq!(cli.finish().status, 0);
+            });
+        });
+        acquired.expect("ours is gone");
+        java.release(recipe, "/a").await;
+    }
+}

@@ -1,0 +1,99 @@
+//! Commands that hold something, where a reader, the servers or `zk` itself are gone.
+
+use std::io::{self, Write};
+
+use testkit::ports::reserve_loopback_port;
+use testkit::wait::wait_until;
+
+use crate::support::{Fixture, Process, expect_acquired, is_running, zk};
+
+#[test]
+fn command_runs_when_stderr_is_closed_or_full() {
+    let fixture = Fixture::start();
+    for is_full in [false, true] {
+        let (reader, mut writer) = io::pipe().unwrap();
+        let stderr = writer.try_clone().unwrap();
+        let (reader, filler) = if is_full {
+            // More than a pipe takes: this goes on until nobody can read it any more.
+            let filler = std::thread::spawn(move || writer.write_all(&[b'\n'; 1 << 21]));
+            (Some(reader), Some(filler))
+        } else {
+            drop(reader);
+            (None, None)
+        };
+        let mut command = zk(fixture.addr, &["lock", "/a", "--", "echo", "ran"]);
+        let output = command.stderr(stderr).output().unwrap();
+        // Its copy of the pipe goes with it.
+        drop(command);
+        assert_eq!(
+            (output.status.code(), &output.stdout[..]),
+            (Some(0), &b"ran\n"[..])
+        );
+
+        drop(reader);
+        if let Some(filler) = filler {
+            assert!(filler.join().unwrap().is_err(), "all of it fitted in");
+        }
+    }
+}
+
+#[test]
+fn closed_stderr_does_not_change_exit_status() {
+    let fixture = Fixture::start();
+    let (_, stderr) = io::pipe().unwrap();
+    let output = zk(fixture.addr, &["get", "/a"]).stderr(stderr).output();
+    assert_eq!(output.unwrap().status.code(), Some(1));
+}
+
+#[test]
+fn unreachable_servers_honor_timeout_and_exit_69() {
+    let unreachable_addr = reserve_loopback_port().unwrap();
+    let start = |timeout_args: &[&str]| {
+        let args = [&["lock", "/a"], timeout_args, &["--", "true"]].concat();
+        Process::spawn(zk(unreachable_addr, &args))
+    };
+    let mut long_timeout = start(&["--timeout", "5m"]);
+    for timeout_args in [
+        &["--timeout", "300ms"][..],
+        &["--try", "--timeout", "300ms"],
+    ] {
+        let output = start(timeout_args).finish();
+        assert_eq!(output.status, 69, "{}", output.stderr);
+        let hint = "; check the servers of -s or ZK_SERVERS\n";
+        assert!(output.stderr.ends_with(hint), "{}", output.stderr);
+        assert!(
+            output.stderr.contains(&unreachable_addr.to_string()),
+            "{}",
+            output.stderr
+        );
+    }
+    assert!(!long_timeout.has_exited());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn killing_zk_kills_command_and_its_children() {
+    let fixture = Fixture::start();
+    let script = "trap '' TERM HUP; echo $$; sh -c 'echo $$; while :; do sleep 0.01; done'; true";
+    let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", script]);
+    let pids = [holder.read_line(), holder.read_line()];
+    expect_acquired(&holder.read_stderr_line(), "/a");
+    assert!(pids.iter().all(|pid| is_running(pid)));
+    holder.signal("KILL");
+    wait_until("the command and its child have ended", || {
+        !pids.iter().any(|pid| is_running(pid))
+    });
+}
+
+/// The watchdog that makes that sure has no other effects.
+#[test]
+fn background_children_survive_normal_command_exit() {
+    let fixture = Fixture::start();
+    let script = "sh -c 'read line; echo $line' <&3 & echo started";
+    let script = format!("exec 3<&0; {script}");
+    let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", &script]);
+    assert_eq!(holder.read_line(), "started");
+    wait_until("the command has ended", || holder.has_exited());
+    holder.write_stdin(b"on\n");
+    assert_eq!(holder.read_line(), "on");
+}

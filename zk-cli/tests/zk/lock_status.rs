@@ -1,0 +1,150 @@
+//! Who holds and who waits, as people see it: names, words at a terminal, and a command that would wait for itself.
+
+use std::process::Command;
+
+use crate::support::{Fixture, expect_acquired, zk};
+use crate::terminal::Terminal;
+
+#[test]
+fn holder_data_defaults_to_host_and_pid() {
+    let fixture = Fixture::start();
+    let holder_data = |args: &[&str]| {
+        let mut holder = fixture.spawn_zk(args);
+        holder.read_line();
+        let rows = fixture.zk_ok(&["participants", args[1]]);
+        let pid = holder.child.id();
+        holder.close_stdin();
+        assert_eq!(holder.finish().status, 0);
+        let data = rows.split('\t').nth(2).unwrap_or_default().to_owned();
+        (data, pid)
+    };
+    let host = Command::new("uname").arg("-n").output().unwrap();
+    let host = String::from_utf8(host.stdout).unwrap();
+    for kind in [
+        &["lock", "/a"][..],
+        &["lock", "/b", "--write"],
+        &["semaphore", "/c", "--leases", "2"],
+        &["semaphore-mutex", "/d"],
+        &["multilock", "/e"],
+    ] {
+        let (found, pid) = holder_data(kind);
+        let suffix = format!(" {} pid {pid}", host.trim_end());
+        assert!(found.ends_with(&suffix), "{kind:?}: {found}");
+        let named = [kind, &["--data", "Ada's report"]].concat();
+        assert_eq!(holder_data(&named).0, "Ada's report", "{kind:?}");
+    }
+}
+
+#[test]
+fn quiet_flag_suppresses_status_messages() {
+    let fixture = Fixture::start();
+    let output = fixture.zk(&["lock", "/a", "--quiet", "--", "echo", "ran"]);
+    assert_eq!(
+        (
+            output.status,
+            output.stdout_text().as_str(),
+            output.stderr.as_str()
+        ),
+        (0, "ran\n", "")
+    );
+    let output = fixture.zk(&["lock", "/a", "-q"]);
+    assert_eq!(
+        (
+            output.status,
+            output.stdout_text().as_str(),
+            output.stderr.as_str()
+        ),
+        (0, "", "")
+    );
+}
+
+/// Waits until a line of the screen starts and ends like this.
+#[track_caller]
+fn wait_for_line(terminal: &Terminal, prefix: &str, suffix: &str) {
+    terminal.wait_for_screen(&format!("a line {prefix:?}…{suffix:?}"), |screen| {
+        let mut lines = screen.lines().map(str::trim_end);
+        lines.any(|line| line.starts_with(prefix) && line.ends_with(suffix))
+    });
+}
+
+#[test]
+fn terminal_shows_member_count_at_double_barrier() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a"]);
+    fixture.zk_ok(&["create", "/a/no-member"]);
+    let member = ["double-barrier", "/a", "--members", "3", "--", "true"];
+    let terminal = Terminal::start(&zk(fixture.addr, &member));
+    let wait_for_exact_text =
+        |text: &str| terminal.wait_for_screen(text, |screen| screen.trim_end() == text);
+    let first = "waits at /a, where 1 of 3 members are";
+    wait_for_exact_text(first);
+    let second = fixture.spawn_zk(&member);
+    let both = format!("{first}\nwaits at /a, where 2 of 3 members are");
+    wait_for_exact_text(&both);
+    let third = fixture.spawn_zk(&member);
+    wait_for_exact_text(&format!("{both}\nentered /a"));
+    assert_eq!(terminal.wait(), 0);
+    for member in [second, third] {
+        assert_eq!(member.finish().status, 0);
+    }
+}
+
+#[test]
+fn terminal_shows_holder_while_waiting_for_lock() {
+    let fixture = Fixture::start();
+    let mut first = fixture.spawn_zk(&["lock", "/a", "--data", "Ada"]);
+    expect_acquired(&first.read_line(), "/a");
+    let mut second = fixture.spawn_zk(&["lock", "/a", "--data", "Bob"]);
+    let queue_len = || fixture.zk_ok(&["participants", "/a"]).lines().count();
+    testkit::wait::wait_until("the second one queues", || queue_len() == 2);
+
+    let terminal = Terminal::start(&zk(fixture.addr, &["lock", "/a", "--", "echo", "ran"]));
+    let held_by = |holder| format!("waits for /a, held by \"{holder}\", session 0x");
+    wait_for_line(&terminal, &held_by("Ada"), "; 1 other comes first");
+    first.close_stdin();
+    expect_acquired(&second.read_line(), "/a");
+    terminal.wait_for_screen("only Bob is ahead", |screen| {
+        let line = screen.lines().nth(1).unwrap_or_default();
+        line.starts_with(&held_by("Bob")) && !line.contains("first")
+    });
+    second.close_stdin();
+    wait_for_line(&terminal, "acquired /a token=", "");
+    wait_for_line(&terminal, "ran", "ran");
+    assert_eq!(terminal.wait(), 0);
+}
+
+#[test]
+fn nested_acquire_that_would_deadlock_is_rejected() {
+    let fixture = Fixture::start();
+    let zk = env!("CARGO_BIN_EXE_zk");
+    let nested = |outer: &[&str], inner: &[&str]| {
+        // There may be others in between.
+        let intermediate = ["--", zk, "lock", "/between", "--quiet", "--", zk];
+        let output =
+            fixture.zk(&[outer, &["--quiet"], &intermediate, inner, &["--", "true"]].concat());
+        if output.status != 0 {
+            assert!(
+                output
+                    .stderr
+                    .contains("held by the zk that runs this command"),
+                "{}",
+                output.stderr
+            );
+        }
+        output.status
+    };
+    let semaphore = |count| ["semaphore", "/s", "--leases", "3", "--count", count];
+    for (outer, inner, status) in [
+        (&["lock", "/a"][..], &["lock", "/a"][..], 75),
+        (&["lock", "/a"], &["lock", "/b"], 0),
+        (&["multilock", "/a", "/b"], &["lock", "/b"], 75),
+        (&["lock", "/rw", "--read"], &["lock", "/rw", "--read"], 0),
+        (&["lock", "/rw", "--read"], &["lock", "/rw", "--write"], 75),
+        (&["lock", "/rw", "--write"], &["lock", "/rw", "--read"], 75),
+        (&semaphore("1"), &semaphore("2"), 0),
+        (&semaphore("2"), &semaphore("2"), 75),
+        (&["semaphore-mutex", "/m"], &["semaphore-mutex", "/m"], 75),
+    ] {
+        assert_eq!(nested(outer, inner), status, "{outer:?} {inner:?}");
+    }
+}

@@ -1,0 +1,397 @@
+//! Commands that hold something: when it is granted, how it ends, and what becomes of the work at a loss.
+
+use std::process::{Command, Stdio};
+
+use testkit::proxy::{Direction, Proxy};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
+use zk_client::Client;
+use zk_recipes::{InterProcessMutex, InterProcessReadWriteLock};
+
+use crate::support::{Fixture, Process, expect_acquired, is_running, zk};
+use crate::terminal::Terminal;
+
+#[test]
+fn lock_runs_command_and_propagates_exit_status() {
+    let fixture = Fixture::start();
+    let script = "cat; echo $ZK_FENCING_TOKEN; exit 7";
+    let output = fixture.zk_with_input(b"input ", &["lock", "/a", "--", "sh", "-c", script]);
+    let token = expect_acquired(output.stderr.trim_end(), "/a");
+    assert_eq!(
+        (output.status, output.stdout_text()),
+        (7, format!("input {token}\n"))
+    );
+
+    let later = fixture.zk(&["lock", "/a", "--", "sh", "-c", "kill -9 $$"]);
+    assert!(expect_acquired(later.stderr.trim_end(), "/a") > token);
+    assert_eq!(later.status, 128 + 9);
+    assert_eq!(
+        fixture.zk(&["lock", "/a", "--", "/no/such/program"]).status,
+        127
+    );
+    assert_eq!(fixture.zk_ok(&["participants", "/a"]), "");
+}
+
+#[test]
+fn lock_without_command_is_held_until_eof_or_signal() {
+    let fixture = Fixture::start();
+    for release_by in ["input", "TERM"] {
+        let mut holder = fixture.spawn_zk(&["lock", "/a"]);
+        expect_acquired(&holder.read_line(), "/a");
+        let rejected = fixture.zk(&["lock", "/a", "--try", "--", "true"]);
+        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+        let rejected = fixture.zk(&["lock", "/a", "--timeout", "2s"]);
+        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+        match release_by {
+            "input" => holder.close_stdin(),
+            signal => holder.signal(signal),
+        }
+        assert_eq!(holder.finish().status, 0);
+        // Released, and not only about to be.
+        assert_eq!(fixture.zk(&["lock", "/a", "--try", "--", "true"]).status, 0);
+    }
+}
+
+#[test]
+fn signal_cancels_wait_for_lock() {
+    let fixture = Fixture::start();
+    let mut holder = fixture.spawn_zk(&["lock", "/a"]);
+    expect_acquired(&holder.read_line(), "/a");
+    let waiter = fixture.spawn_zk(&["lock", "/a", "--", "true"]);
+    let queue_len = || fixture.zk_ok(&["participants", "/a"]).lines().count();
+    wait_until("the second one queues", || queue_len() == 2);
+    waiter.signal("TERM");
+    assert_eq!(waiter.finish().status, 75);
+    assert_eq!(queue_len(), 1);
+}
+
+/// Others wait for the lock: nobody may stop its holder for long.
+#[test]
+fn lock_resumes_command_stopped_by_sigstop() {
+    let fixture = Fixture::start();
+    let output = fixture.zk(&["lock", "/a", "--", "sh", "-c", "kill -STOP $$; echo on"]);
+    assert_eq!(
+        (output.status, output.stdout_text().as_str()),
+        (0, "on\n"),
+        "{}",
+        output.stderr
+    );
+}
+
+#[test]
+fn lock_hands_terminal_to_command_and_restores_it() {
+    let fixture = Fixture::start();
+    let script = "\"$0\" lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", script, env!("CARGO_BIN_EXE_zk")])
+        .env("ZK_SERVERS", fixture.addr.to_string());
+    let mut terminal = Terminal::start(&command);
+    for (prompt, keys) in [("acquired /a", "a\r"), ("one-a", "b\r")] {
+        terminal.wait_for_text(prompt);
+        terminal.send_keys(keys);
+    }
+    terminal.wait_for_text("two-b");
+    assert_eq!(terminal.wait(), 0);
+}
+
+#[test]
+fn signals_are_forwarded_to_children_of_command() {
+    let fixture = Fixture::start();
+    // The inner shell is a child of the command, which waits for it.
+    let script =
+        "sh -c 'trap \"echo child; exit\" TERM; echo ready; while :; do sleep 0.01; done'; exit 3";
+    let script = format!("trap 'true' TERM; {script}");
+    let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", &script]);
+    assert_eq!(holder.read_line(), "ready");
+    holder.signal("TERM");
+    let output = holder.finish();
+    assert_eq!(
+        (output.status, output.stdout_text().as_str()),
+        (3, "child\n")
+    );
+}
+
+/// As with `nohup`.
+#[cfg(target_os = "linux")]
+#[test]
+fn ignored_sighup_does_not_terminate_command() {
+    let fixture = Fixture::start();
+    let mut ignoring = Command::new("sh");
+    let script = "trap '' HUP; exec \"$0\" lock /a -- sh -c 'echo ready; read line; exit 3'";
+    ignoring
+        .args(["-c", script, env!("CARGO_BIN_EXE_zk")])
+        .env("ZK_SERVERS", fixture.addr.to_string())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut holder = Process::spawn(ignoring);
+    assert_eq!(holder.read_line(), "ready");
+    holder.signal("HUP");
+    holder.write_stdin(b"on\n");
+    assert_eq!(holder.finish().status, 3);
+}
+
+#[test]
+fn deleting_lock_node_kills_command_and_its_children() {
+    let fixture = Fixture::start();
+    let script = "trap '' TERM; sh -c 'echo $$; while :; do sleep 0.01; done'; true";
+    let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", script]);
+    let child_pid = holder.read_line();
+    expect_acquired(&holder.read_stderr_line(), "/a");
+    fixture.zk_ok(&["deleteall", "/a"]);
+    let output = holder.finish();
+    assert_eq!(output.status, 76);
+    assert_eq!(
+        output.stderr,
+        "zk: /a: lost, because its node was deleted; the command was stopped, run it again\n"
+    );
+    assert!(!is_running(&child_pid));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
+async fn partitioned_holder_kills_command_before_lock_is_reacquired() {
+    const SESSION_TIMEOUT: &str = "12s";
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    // The command takes note of SIGTERM and goes on: only SIGKILL ends it.
+    let script = "trap 'echo asked' TERM; echo $$; while :; do sleep 0.01; done";
+    let args = [
+        "--session-timeout",
+        SESSION_TIMEOUT,
+        "lock",
+        "/a",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ];
+    let mut holder = Process::spawn(zk(proxy.addr(), &args));
+    let command_pid = holder.read_line();
+    expect_acquired(&holder.read_stderr_line(), "/a");
+
+    let other = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let other = InterProcessMutex::new(&other, "/a").unwrap();
+    let mut pending = other.enter().await.unwrap();
+    assert_eq!(pending.position(), 1);
+    proxy.stall(Direction::ToServer, true);
+    proxy.stall(Direction::ToClient, true);
+    let guard = tokio::time::timeout(WAIT_TIMEOUT, pending.wait())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(!is_running(&command_pid), "two at work at the same time");
+    let output = holder.finish();
+    assert_eq!(
+        (output.status, output.stdout_text().as_str()),
+        (76, "asked\n"),
+        "{}",
+        output.stderr
+    );
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn brief_disconnect_does_not_interrupt_command() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let args = [
+        "lock",
+        "/a",
+        "--",
+        "sh",
+        "-c",
+        "echo ready; read line; echo $line",
+    ];
+    let mut holder = Process::spawn(zk(proxy.addr(), &args));
+    assert_eq!(holder.read_line(), "ready");
+    let connections = proxy.accepted();
+    proxy.disconnect_all();
+    wait_until("it is connected again", || proxy.accepted() > connections);
+    holder.write_stdin(b"done\n");
+    let output = holder.finish();
+    assert_eq!(
+        (output.status, output.stdout_text().as_str()),
+        (0, "done\n"),
+        "{}",
+        output.stderr
+    );
+}
+
+#[test]
+fn read_lock_admits_readers_and_excludes_writers() {
+    let fixture = Fixture::start();
+    let mut reader = fixture.spawn_zk(&["lock", "/a", "--read"]);
+    expect_acquired(&reader.read_line(), "/a");
+    assert_eq!(
+        fixture
+            .zk(&["lock", "/a", "--read", "--try", "--", "true"])
+            .status,
+        0
+    );
+    assert_eq!(
+        fixture
+            .zk(&["lock", "/a", "--write", "--try", "--", "true"])
+            .status,
+        75
+    );
+    reader.close_stdin();
+    assert_eq!(reader.finish().status, 0);
+    assert_eq!(
+        fixture
+            .zk(&["lock", "/a", "--write", "--try", "--", "true"])
+            .status,
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_rejects_path_used_by_incompatible_recipe() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let mutex = InterProcessMutex::new(&client, "/a").unwrap();
+    let guard = mutex.acquire().await.unwrap();
+    let rejected = fixture.zk(&["lock", "/a", "--read", "--", "true"]);
+    assert_eq!(rejected.status, 75);
+    assert_eq!(
+        rejected.stderr,
+        "zk: /a: not granted, because the path is used by a mutex, which a read-write lock does not exclude; take another \
+         path, or use lock or elect\n"
+    );
+    guard.release().await.unwrap();
+
+    let lock = InterProcessReadWriteLock::new(&client, "/a").unwrap();
+    let _guard = lock.read_lock().acquire().await.unwrap();
+    assert_eq!(fixture.zk(&["lock", "/a", "--", "true"]).status, 75);
+}
+
+#[test]
+fn semaphore_enforces_lease_limit() {
+    let fixture = Fixture::start();
+    let try_once = |count: &str| {
+        let args = [
+            "semaphore",
+            "/a",
+            "--leases",
+            "3",
+            "--count",
+            count,
+            "--try",
+            "--",
+            "true",
+        ];
+        fixture.zk(&args).status
+    };
+    let mut two = fixture.spawn_zk(&["semaphore", "/a", "--leases", "3", "--count", "2"]);
+    expect_acquired(&two.read_line(), "/a");
+    assert_eq!((try_once("1"), try_once("2")), (0, 75));
+    let mut one = fixture.spawn_zk(&["semaphore", "/a", "--leases", "3"]);
+    expect_acquired(&one.read_line(), "/a");
+    assert_eq!(try_once("1"), 75);
+
+    // Somebody waits for a lease, and somebody else behind him.
+    let states = || {
+        let rows = fixture.zk_ok(&["participants", "/a"]);
+        let states = rows
+            .lines()
+            .map(|row| row.split('\t').next().unwrap_or_default().to_owned());
+        states.collect::<Vec<_>>().join(" ")
+    };
+    let waiter_args = ["semaphore", "/a", "--leases", "3", "--", "true"];
+    let first = fixture.spawn_zk(&waiter_args);
+    wait_until("one waits", || states() == "holds holds holds waits");
+    let second = fixture.spawn_zk(&waiter_args);
+    wait_until("two wait", || states() == "holds holds holds waits waits");
+    let explanation = fixture.zk_ok(&["explain", "/a"]);
+    assert!(explanation.starts_with("/a: semaphore\n"), "{explanation}");
+    let waiters: Vec<_> = explanation
+        .lines()
+        .skip(4)
+        .map(|line| line.split(' ').collect::<Vec<_>>())
+        .collect();
+    // "  3. NODE waits for NODE, …": the last one waits for the one before it.
+    assert_eq!(
+        waiters[1][6].trim_end_matches(','),
+        waiters[0][3],
+        "{explanation}"
+    );
+    let rejected = fixture.zk(&["lock", "/a", "--", "true"]);
+    assert_eq!(rejected.status, 75);
+    assert!(
+        rejected.stderr.contains("used by a semaphore"),
+        "{}",
+        rejected.stderr
+    );
+
+    two.close_stdin();
+    for process in [two, first, second] {
+        assert_eq!(process.finish().status, 0);
+    }
+    assert_eq!(fixture.zk(&["semaphore", "/a", "--leases", "0"]).status, 2);
+    assert_eq!(
+        fixture
+            .zk(&["semaphore", "/a", "--leases", "1", "--count", "2"])
+            .status,
+        1
+    );
+}
+
+#[test]
+fn semaphore_mutex_admits_one_holder() {
+    let fixture = Fixture::start();
+    let mut holder = fixture.spawn_zk(&["semaphore-mutex", "/a"]);
+    expect_acquired(&holder.read_line(), "/a");
+    assert_eq!(
+        fixture
+            .zk(&["semaphore-mutex", "/a", "--try", "--", "true"])
+            .status,
+        75
+    );
+    holder.close_stdin();
+    assert_eq!(holder.finish().status, 0);
+    assert_eq!(
+        fixture
+            .zk(&["semaphore-mutex", "/a", "--try", "--", "true"])
+            .status,
+        0
+    );
+    // What the semaphore leaves behind are empty nodes, which are in nobody's way.
+    assert_eq!(fixture.zk(&["lock", "/a", "--try", "--", "true"]).status, 0);
+}
+
+#[test]
+fn multilock_acquires_all_locks_or_none() {
+    let fixture = Fixture::start();
+    let is_free = |path: &str| fixture.zk(&["lock", path, "--try", "--", "true"]).status == 0;
+    let mut both = fixture.spawn_zk(&["multilock", "/b", "/a"]);
+    expect_acquired(&both.read_line(), "/a /b");
+    assert!(!is_free("/a") && !is_free("/b"));
+    let rejected = fixture.zk(&["multilock", "/0", "/a", "--try", "--", "true"]);
+    assert_eq!(rejected.status, 75);
+    assert!(
+        is_free("/0"),
+        "the first was kept, and the second not granted"
+    );
+    both.close_stdin();
+    assert_eq!(both.finish().status, 0);
+    assert!(is_free("/a") && is_free("/b"));
+
+    let script =
+        r#"echo "$ZK_FENCING_TOKENS" | while read -r token path; do echo "$path: $token"; done"#;
+    let output = fixture.zk(&["multilock", "/b", "/a b", "--", "sh", "-c", script]);
+    let tokens: Vec<_> = output.stderr.trim_end().split("token=").collect();
+    let stdout = output.stdout_text();
+    let lines: Vec<_> = stdout.lines().collect();
+    assert_eq!(lines[1], format!("/b: {}", tokens[1]), "{output:?}");
+    let first = lines[0].strip_prefix("/a b: ").unwrap();
+    let (first, last): (u64, u64) = (first.parse().unwrap(), tokens[1].parse().unwrap());
+    assert!(
+        first < last,
+        "the token of the first is its own: {output:?}"
+    );
+    // It would wait for itself.
+    assert_eq!(
+        fixture.zk(&["multilock", "/a", "/a", "--", "true"]).status,
+        1
+    );
+}

@@ -1,0 +1,141 @@
+//! `participants` and `explain`, on nodes that no program of this project made.
+
+use std::process::{Command, Stdio};
+
+use testkit::python;
+use zk_client::{Client, CreateMode};
+
+use crate::support::{Fixture, Process};
+
+const CURATOR_PREFIX: &str = "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-";
+const KAZOO_PREFIX: &str = "5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7";
+
+/// Creates a node as the other clients do, with the server's number at its end.
+async fn create_contender(client: &Client, path: &str, data: &str) -> String {
+    let create = client.create(path, data.to_owned());
+    let create = create.mode(CreateMode::EphemeralSequential).with_parents();
+    let created = create.await.expect("it is created");
+    created.path.name().expect("it has a name").to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_and_participants_recognize_curator_nodes() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let session = client.session_id();
+    for (path, names, kind) in [
+        ("/mutex", ["lock-", "lock-"], "mutex"),
+        ("/latch", ["latch-", "latch-"], "leader latch"),
+        ("/rw", ["__READ__", "__WRIT__"], "read-write lock"),
+    ] {
+        let first = create_contender(
+            &client,
+            &format!("{path}/{CURATOR_PREFIX}{}", names[0]),
+            "10.0.0.1",
+        )
+        .await;
+        let second = create_contender(
+            &client,
+            &format!("{path}/{CURATOR_PREFIX}{}", names[1]),
+            "10.0.0.2",
+        )
+        .await;
+        client.create(format!("{path}/README"), "").await.unwrap();
+        let text = fixture.zk_ok(&["explain", path]);
+        let lines: Vec<_> = text.lines().collect();
+        assert_eq!(lines[0], format!("{path}: {kind}"));
+        assert!(
+            lines[1].starts_with(&format!("  0. {first} holds, for ")),
+            "{text}"
+        );
+        assert!(
+            lines[1].ends_with(&format!("session {session}, data \"10.0.0.1\"")),
+            "{text}"
+        );
+        assert!(
+            lines[2].starts_with(&format!("  1. {second} waits for {first}, for ")),
+            "{text}"
+        );
+        assert_eq!(
+            lines[3],
+            "  \"README\" takes no part: its name is that of no participant"
+        );
+
+        let rows = fixture.zk_ok(&["participants", path]);
+        let rows: Vec<Vec<_>> = rows.lines().map(|row| row.split('\t').collect()).collect();
+        let session = session.to_string();
+        assert_eq!(rows[0][..4], ["holds", &first, "10.0.0.1", &session]);
+        assert_eq!(rows[1][..4], ["waits", &second, "10.0.0.2", &session]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kazoo_readers_are_shown_as_concurrent_holders() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    for name in ["__rlock__", "__rlock__", "__lock__"] {
+        create_contender(&client, &format!("/a/{KAZOO_PREFIX}{name}"), "web-1").await;
+    }
+    let rows = fixture.zk_ok(&["participants", "/a"]);
+    let states: Vec<_> = rows
+        .lines()
+        .map(|row| row.split('\t').next().unwrap())
+        .collect();
+    assert_eq!(states, ["holds", "holds", "waits"]);
+    let json = fixture.zk_ok(&["explain", "/a", "-o", "json"]);
+    assert!(json.contains("\"kind\":\"kazoo lock\""), "{json}");
+    assert!(
+        json.contains(&format!(
+            "\"waits_for\":\"/a/{KAZOO_PREFIX}__rlock__0000000001\""
+        )),
+        "{json}"
+    );
+}
+
+#[test]
+#[ignore = "needs kazoo"]
+fn lock_held_by_kazoo_is_listed_and_respected() {
+    const HOLDER_SCRIPT: &str = "import sys
+from kazoo.client import KazooClient
+client = KazooClient(hosts=sys.argv[1])
+client.start()
+with client.Lock('/a', 'web-1'):
+    print('held', flush=True)
+    sys.stdin.read()";
+    let python = python::with_kazoo().unwrap();
+    let fixture = Fixture::start();
+    let mut holder = Command::new(python);
+    holder
+        .args(["-c", HOLDER_SCRIPT, &fixture.addr.to_string()])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut holder = Process::spawn(holder);
+    assert_eq!(holder.read_line(), "held");
+    let rows = fixture.zk_ok(&["participants", "/a"]);
+    let fields: Vec<_> = rows.trim_end().split('\t').collect();
+    assert_eq!((fields[0], fields[2]), ("holds", "web-1"), "{rows}");
+    let rejected = fixture.zk(&["lock", "/a", "--", "true"]);
+    assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+}
+
+#[test]
+fn path_without_contenders_has_no_participants() {
+    let fixture = Fixture::start();
+    assert_eq!(
+        fixture.zk_ok(&["explain", "/none"]),
+        "/none: nobody takes part\n  the node does not exist\n"
+    );
+    let mut member = fixture.spawn_zk(&["group", "/workers", "join", "--id", "ada"]);
+    assert_eq!(member.read_line(), "present /workers/ada");
+    assert_eq!(
+        fixture.zk_ok(&["explain", "/workers"]),
+        "/workers: nobody takes part\n  \"ada\" takes no part: its name is that of no participant\n  \
+         if this is a group or a double barrier, group /workers members lists who is there\n"
+    );
+    assert_eq!(fixture.zk_ok(&["participants", "/none"]), "");
+    assert_eq!(
+        fixture.zk_ok(&["participants", "/none", "-o", "json"]),
+        "[]\n"
+    );
+}

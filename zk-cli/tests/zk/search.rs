@@ -1,0 +1,247 @@
+//! `find`, `grep` and `du`: what is said of many nodes.
+
+use zk_client::{Acl, Client, CreateMode, Id, Perms};
+
+use crate::support::{Fixture, zk};
+use crate::terminal::Terminal;
+
+/// `/app` with a few nodes, one of which belongs to the session of the client.
+async fn populated_fixture() -> (Fixture, Client) {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string())
+        .await
+        .expect("a session");
+    for (path, data) in [
+        ("/app", ""),
+        ("/app/a", "on\nTimeout = 5\n"),
+        ("/app/a/web-1", ""),
+        ("/app/a-b", "12345"),
+        ("/app/b", "x"),
+    ] {
+        client.create(path, data).await.expect("a node");
+    }
+    let create = client.create("/app/b/web-2", "here");
+    create.mode(CreateMode::Ephemeral).await.expect("a node");
+    let create = client.create("/app/bin", vec![0xff, b'x']);
+    create.await.expect("a node");
+    (fixture, client)
+}
+
+/// Nobody may read what is below it.
+async fn deny_access(client: &Client, path: &str) {
+    let (perms, id) = (Perms::ALL, Id::new("digest", "bob:x="));
+    let set = client.set_acl(path, vec![Acl { perms, id }]);
+    set.await.expect("it is ours");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn find_filters_nodes_by_metadata() {
+    let (fixture, client) = populated_fixture().await;
+    let find = |options: &[&str]| {
+        let found = fixture.zk_ok(&[&["find", "/app"], options].concat());
+        found.lines().map(str::to_owned).collect::<Vec<_>>()
+    };
+    // A node comes before its children, and those of one node in order.
+    assert_eq!(
+        find(&[]),
+        [
+            "/app",
+            "/app/a",
+            "/app/a/web-1",
+            "/app/a-b",
+            "/app/b",
+            "/app/b/web-2",
+            "/app/bin"
+        ]
+    );
+    assert_eq!(find(&["--depth", "0"]), ["/app"]);
+    assert_eq!(
+        find(&["--depth", "1", "--name", "a*"]),
+        ["/app", "/app/a", "/app/a-b"]
+    );
+    assert_eq!(find(&["--name", "web-?", "--persistent"]), ["/app/a/web-1"]);
+    assert_eq!(find(&["--ephemeral"]), ["/app/b/web-2"]);
+    assert_eq!(find(&["--empty"]), ["/app/a/web-1"]);
+    assert_eq!(find(&["--larger", "5"]), ["/app/a"]);
+    assert_eq!(find(&["--older", "1h"]), [""; 0]);
+    assert_eq!(find(&["--newer", "1h"]).len(), 7);
+    let node = client.exists("/app/b/web-2").await.unwrap().unwrap();
+    let session = node.ephemeral_owner.to_string();
+    assert_eq!(find(&["--owner", &session]), ["/app/b/web-2"]);
+    let json = find(&["--ephemeral", "-o", "json"]).remove(0);
+    assert!(
+        json.starts_with("{\"path\":\"/app/b/web-2\",\"stat\":{"),
+        "{json}"
+    );
+
+    let missing = fixture.zk(&["find", "/missing"]);
+    assert_eq!(missing.status, 1);
+    assert!(missing.stderr.contains("/missing: the node does not exist"));
+    let invalid = fixture.zk(&["find", "--larger", "much"]);
+    assert_eq!(invalid.status, 2);
+    assert!(
+        invalid.stderr.contains("a size is written"),
+        "{}",
+        invalid.stderr
+    );
+
+    deny_access(&client, "/app/a").await;
+    let partial = fixture.zk(&["find", "/app", "--name", "a*"]);
+    assert_eq!(
+        (partial.status, &*partial.stdout_text()),
+        (1, "/app\n/app/a-b\n"),
+        "{}",
+        partial.stderr
+    );
+    assert!(
+        partial.stderr.starts_with("zk: /app/a: no permission; "),
+        "{}",
+        partial.stderr
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grep_matches_lines_in_node_data() {
+    let (fixture, client) = populated_fixture().await;
+    let grep = |args: &[&str]| {
+        let output = fixture.zk(&[&["grep"], args].concat());
+        assert_eq!(output.stderr, "", "{args:?}");
+        (output.status, output.stdout_text())
+    };
+    for (args, status, stdout) in [
+        (&["^o", "/app"][..], 0, "/app/a:on\n"),
+        (&["-n", "= .$", "/app"], 0, "/app/a:2:Timeout = 5\n"),
+        (&["timeout", "/app"], 1, ""),
+        (&["-i", "timeout", "/app/a"], 0, "/app/a:Timeout = 5\n"),
+        (&["-F", "= .", "/app"], 1, ""),
+        (
+            &["-v", "[no]", "/app"],
+            0,
+            "/app/a-b:12345\n/app/b:x\n/app/b/web-2:here\n/app/bin: binary data matches\n",
+        ),
+        (
+            &["-l", "x|5", "/app"],
+            0,
+            "/app/a\n/app/a-b\n/app/b\n/app/bin\n",
+        ),
+        (&["x", "/app/bin"], 0, "/app/bin: binary data matches\n"),
+        (&["-a", "x", "/app/bin"], 0, "/app/bin:\u{fffd}x\n"),
+        (&["-q", "x", "/app"], 0, ""),
+        (
+            &["-o", "json", "on", "/app"],
+            0,
+            "{\"line\":\"on\",\"number\":1,\"path\":\"/app/a\"}\n",
+        ),
+    ] {
+        assert_eq!(grep(args), (status, stdout.to_owned()), "{args:?}");
+    }
+    let invalid = fixture.zk(&["grep", "("]);
+    assert_eq!(invalid.status, 2);
+    let expected =
+        "zk: \"(\" is no regular expression: unclosed group; -F searches for the text as it is\n";
+    assert_eq!(invalid.stderr, expected);
+    assert_eq!(fixture.zk(&["grep", "x", "/missing"]).status, 2);
+
+    deny_access(&client, "/app/a").await;
+    let partial = fixture.zk(&["grep", "o|x", "/app/"]);
+    assert_eq!(partial.status, 2, "{}", partial.stderr);
+    let partial = fixture.zk(&["grep", "o|x", "/app"]);
+    assert_eq!(
+        (partial.status, &*partial.stdout_text()),
+        (2, "/app/b:x\n/app/bin: binary data matches\n")
+    );
+    assert!(
+        partial.stderr.starts_with("zk: /app/a: no permission; "),
+        "{}",
+        partial.stderr
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn du_reports_subtree_sizes() {
+    let (fixture, _client) = populated_fixture().await;
+    assert_eq!(
+        fixture.zk_ok(&["du", "/app"]),
+        "27\t7\t/app\n15\t2\t/app/a\n5\t2\t/app/b\n5\t1\t/app/a-b\n2\t1\t/app/bin\n"
+    );
+    assert_eq!(
+        fixture.zk_ok(&["du", "--depth", "0", "/app/a"]),
+        "15\t2\t/app/a\n"
+    );
+    let json = fixture.zk_ok(&["du", "--depth", "0", "/app/a", "-o", "json"]);
+    assert_eq!(json, "{\"bytes\":15,\"nodes\":2,\"path\":\"/app/a\"}\n");
+    let all = fixture.zk_ok(&["du"]);
+    assert!(
+        all.lines().any(|line| line.ends_with("\t/zookeeper")),
+        "{all}"
+    );
+}
+
+/// More than are asked for at the same time, at several levels, and more data than is read in one go.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_tree_is_walked_in_order() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    client.create("/many", "").await.unwrap();
+    let large = "0123456789\n".repeat(90_000);
+    let mut expected = vec!["/many".to_owned()];
+    for index in 0..300 {
+        let path = format!("/many/{index:03}");
+        client
+            .create(&path, if index < 10 { &*large } else { "" })
+            .await
+            .unwrap();
+        expected.push(path.clone());
+        for child in 0..index % 4 {
+            let path = format!("{path}/{child}");
+            client.create(&path, "x").await.unwrap();
+            expected.push(path);
+        }
+    }
+    let found = fixture.zk_ok(&["find", "/many"]);
+    assert!(found.lines().eq(&expected), "{found}");
+    let listed = fixture.zk_ok(&["ls", "-R", "/many"]);
+    assert_eq!(listed, found);
+    let large = fixture.zk_ok(&["grep", "-l", "89$", "/many"]);
+    assert_eq!(large.lines().count(), 10);
+}
+
+#[test]
+fn output_is_colored_only_in_terminal_without_no_color() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/app", "on"]);
+    assert_eq!(fixture.zk_ok(&["grep", "on", "/app"]), "/app:on\n");
+    for (no_color, has_colors) in [("", true), ("1", false)] {
+        let mut command = zk(fixture.addr, &["grep", "on", "/app"]);
+        let terminal = Terminal::start(command.env("NO_COLOR", no_color));
+        terminal.wait_for_text("/app:on");
+        assert_eq!(terminal.has_colors(), has_colors, "{no_color:?}");
+        assert_eq!(terminal.wait(), 0);
+    }
+}
+
+/// Some patterns need the square of the time for all of their places in a line.
+#[test]
+fn grep_stops_at_first_match_in_long_line() {
+    let fixture = Fixture::start();
+    let line = "x".repeat(500_000);
+    fixture.zk_ok(&["create", "/a"]);
+    assert_eq!(
+        fixture
+            .zk_with_input(line.as_bytes(), &["set", "/a", "--file", "-"])
+            .status,
+        0
+    );
+    assert_eq!(
+        fixture.zk_ok(&["grep", "[a-z]+=|x", "/a"]).len(),
+        line.len() + 4
+    );
+    let rejected = fixture.zk(&["grep", "->", "/a"]);
+    assert!(
+        rejected.stderr.contains("write -- before a pattern"),
+        "{}",
+        rejected.stderr
+    );
+    fixture.zk_ok(&["create", "/-dash"]);
+    assert_eq!(fixture.zk_ok(&["find", "/", "--name", "-*"]), "/-dash\n");
+}

@@ -1,0 +1,249 @@
+//! Four-letter words, as scripts see them.
+
+use std::io::Read;
+
+use testkit::raw::{RawConnection, create, four_letter};
+use testkit::wait::wait_until;
+use zk_proto::session::{MultiOp, MultiRequest};
+use zk_proto::{ErrorCode, OpCode};
+use zk_server_lite::{Whitelist, ZkServer};
+
+fn start(configure: impl FnOnce(&mut zk_server_lite::ServerConfig)) -> ZkServer {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    runtime
+        .block_on(ZkServer::builder().configure(configure).start())
+        .unwrap()
+}
+
+#[test]
+fn four_letter_words_return_expected_output() {
+    let server = start(|_| ());
+    let address = server.addr().unwrap();
+    let (mut client, session) = RawConnection::session(address, 5000).unwrap();
+    assert_eq!(client.create("/e", b"abc", 1), ErrorCode::OK);
+    assert_eq!(client.exists("/e", true), ErrorCode::OK);
+    let session_id = format!("0x{:x}", session.session_id.0);
+
+    assert_eq!(four_letter(address, "ruok").unwrap(), "imok");
+    assert_eq!(four_letter(address, "isro").unwrap(), "rw");
+    let srvr = four_letter(address, "srvr").unwrap();
+    let keys: Vec<_> = srvr
+        .lines()
+        .map(|line| line.split(':').next().unwrap())
+        .collect();
+    assert_eq!(
+        keys,
+        [
+            "Zookeeper version",
+            "Latency min/avg/max",
+            "Received",
+            "Sent",
+            "Connections",
+            "Outstanding",
+            "Zxid",
+            "Mode",
+            "Node count"
+        ]
+    );
+    // Five of the start, as Apache ZooKeeper counts them, and ours; two transactions: the session and the node.
+    assert!(
+        srvr.contains("Zxid: 0x2\nMode: standalone\nNode count: 6\n"),
+        "{srvr}"
+    );
+    let stat = four_letter(address, "stat").unwrap();
+    assert!(
+        stat.contains("\nClients:\n /127.0.0.1:") && stat.contains("](queued=0,recved=3,sent=3)\n"),
+        "{stat}"
+    );
+    let cons = four_letter(address, "cons").unwrap();
+    assert!(
+        cons.contains(&format!(",sid={session_id},lop=EXIS,est="))
+            && cons.contains(",to=5000,lcxid=0x2,lzxid=0x2,"),
+        "{cons}"
+    );
+    assert!(cons.ends_with(")\n\n"));
+    assert_eq!(
+        four_letter(address, "wchs").unwrap(),
+        "1 connections watching 1 paths\nTotal watches:1\n"
+    );
+    assert_eq!(
+        four_letter(address, "wchc").unwrap(),
+        format!("{session_id}\n\t/e\n\n")
+    );
+    assert_eq!(
+        four_letter(address, "wchp").unwrap(),
+        format!("/e\n\t{session_id}\n\n")
+    );
+    let dump = four_letter(address, "dump").unwrap();
+    assert!(
+        dump.starts_with("SessionTracker dump:\nSession Sets (1)/(1):\n1 expire at "),
+        "{dump}"
+    );
+    assert!(
+        dump.contains(&format!(
+            "ephemeral nodes dump:\nSessions with Ephemerals (1):\n{session_id}:\n\t/e\n"
+        )),
+        "{dump}"
+    );
+    assert!(
+        dump.contains("Connections dump:\nConnections Sets (1)/(1):\n")
+            && dump.contains(&format!(" sessionId: {session_id}\n"))
+    );
+    let conf = four_letter(address, "conf").unwrap();
+    assert!(
+        conf.starts_with(&format!(
+            "clientPort={}\nsecureClientPort=-1\ndataDir=\n",
+            address.port()
+        )),
+        "{conf}"
+    );
+    assert!(conf.contains(
+        "tickTime=500\nmaxClientCnxns=0\nminSessionTimeout=1000\nmaxSessionTimeout=10000\n"
+    ));
+    assert!(
+        four_letter(address, "envi")
+            .unwrap()
+            .starts_with("Environment:\nzookeeper.version=3.9")
+    );
+    assert_eq!(
+        four_letter(address, "dirs").unwrap(),
+        "datadir_size: 0\nlogdir_size: 0\n"
+    );
+    assert_eq!(four_letter(address, "gtmk").unwrap(), "306");
+    assert_eq!(four_letter(address, "stmk\0\0\0\0\0\0\0\x07").unwrap(), "7");
+    assert_eq!(four_letter(address, "gtmk").unwrap(), "7");
+    assert!(
+        four_letter(address, "hash")
+            .unwrap()
+            .contains("zxid: 0x2, digest: ")
+    );
+    let mntr = four_letter(address, "mntr").unwrap();
+    for line in [
+        "zk_server_state\tstandalone",
+        "zk_znode_count\t6",
+        "zk_ephemerals_count\t1",
+        "zk_watch_count\t1",
+        "zk_global_sessions\t1",
+        "zk_packets_received\t3",
+        "zk_outstanding_requests\t0",
+        "zk_cnt_fsynctime\t0",
+    ] {
+        assert!(
+            mntr.lines().any(|found| found == line),
+            "{line} is not in\n{mntr}"
+        );
+    }
+    let size = |stat_name: &str| -> i64 {
+        let prefix = format!("zk_{stat_name}_client_response_size\t");
+        let line = mntr.lines().find_map(|line| line.strip_prefix(&prefix));
+        line.unwrap().parse().unwrap()
+    };
+    // A reply's header alone is 16 bytes.
+    assert!(size("min") >= 16 && size("last") >= size("min") && size("max") >= size("last"));
+    assert_eq!(
+        four_letter(address, "crst").unwrap(),
+        "Connection stats reset.\n"
+    );
+    assert_eq!(
+        four_letter(address, "srst").unwrap(),
+        "Server stats reset.\n"
+    );
+    assert!(
+        four_letter(address, "srvr")
+            .unwrap()
+            .contains("Latency min/avg/max: 0/0.0/0\nReceived: 0\nSent: 0\n")
+    );
+    assert!(
+        four_letter(address, "mntr")
+            .unwrap()
+            .contains("\nzk_max_client_response_size\t-1\n")
+    );
+    client.ping();
+}
+
+/// Lists are copied some hundred rows at a time, so that nobody waits for a script that asks.
+#[test]
+fn long_listings_are_complete() {
+    const COUNT: usize = 1234;
+    let server = start(|_| ());
+    let address = server.addr().unwrap();
+    let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
+    let (mut other, other_session) = RawConnection::session(address, 10_000).unwrap();
+    let paths: Vec<_> = (0..COUNT).map(|number| format!("/{number:04}")).collect();
+    let ops = paths
+        .iter()
+        .map(|path| MultiOp::Create(create(path, b"", 1)));
+    let multi = MultiRequest { ops: ops.collect() };
+    assert_eq!(
+        client.call(OpCode::MULTI, &multi).unwrap().header.err,
+        ErrorCode::OK
+    );
+    for path in &paths {
+        assert_eq!(client.exists(path, true), ErrorCode::OK);
+    }
+    assert_eq!(other.exists(&paths[7], true), ErrorCode::OK);
+    let _idle: Vec<_> = (0..COUNT).map(|_| server.connect_duplex()).collect();
+
+    let [session_id, other_session_id] =
+        [session, other_session].map(|session| format!("0x{:x}", session.session_id.0));
+    let listed: String = paths.iter().map(|path| format!("\t{path}\n")).collect();
+    let dump = four_letter(address, "dump").unwrap();
+    assert!(dump.contains(&format!(
+        "\nSessions with Ephemerals (1):\n{session_id}:\n{listed}Conn"
+    )));
+    let by_session = format!(
+        "{session_id}\n{listed}{other_session_id}\n\t{}\n\n",
+        paths[7]
+    );
+    assert_eq!(four_letter(address, "wchc").unwrap(), by_session);
+    let wchp = four_letter(address, "wchp").unwrap();
+    assert_eq!(wchp.lines().count(), 2 * COUNT + 2);
+    assert!(wchp.contains(&format!(
+        "\n/0007\n\t{session_id}\n\t{other_session_id}\n/0008\n\t{session_id}\n"
+    )));
+    wait_until("all connections are listed", || {
+        four_letter(address, "cons")
+            .unwrap()
+            .matches("](queued=0,")
+            .count()
+            == COUNT + 3
+    });
+    four_letter(address, "crst").unwrap();
+    let cons = four_letter(address, "cons").unwrap();
+    assert_eq!(cons.matches(",recved=0,sent=0").count(), COUNT + 3);
+}
+
+#[test]
+fn only_whitelisted_commands_are_executed() {
+    let server =
+        start(|config| config.four_letter_words = Whitelist::Only(vec!["srvr".to_owned()]));
+    let address = server.addr().unwrap();
+    assert_eq!(
+        four_letter(address, "ruok").unwrap(),
+        "ruok is not executed because it is not in the whitelist.\n"
+    );
+    assert!(
+        four_letter(address, "srvr")
+            .unwrap()
+            .starts_with("Zookeeper version: ")
+    );
+    // Not a word: a length of 2 GB.
+    assert_eq!(four_letter(address, "abcd").unwrap(), "");
+}
+
+#[test]
+fn command_may_be_fragmented_or_have_trailing_bytes() {
+    let server = start(|_| ());
+    let address = server.addr().unwrap();
+    let mut conn = RawConnection::open(address).unwrap();
+    for byte in b"ruok" {
+        conn.send_bytes(&[*byte]).unwrap();
+    }
+    let mut text = String::new();
+    conn.stream.read_to_string(&mut text).unwrap();
+    assert_eq!(text, "imok");
+    assert_eq!(four_letter(address, "ruok\n").unwrap(), "imok");
+}

@@ -1,0 +1,216 @@
+//! What clients of a member wait for that does not lead.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use zk_proto::OpCode;
+use zk_proto::jute::Encode;
+use zk_proto::quorum::ServerId;
+use zk_proto::session::ConnectRequest;
+use zk_server_lite::pipeline::{CloseReason, Command, EngineConfig, PeerEvent};
+use zk_zab::{QuorumConnId, Ticket};
+
+use crate::support::{Client, Harness, config, create};
+
+const LEADER: usize = 0;
+const OBSERVER: usize = 1;
+
+/// A leader and an observer. What they say to each other arrives when [`deliver_all`](Self::deliver_all) is called.
+struct Pair {
+    members: [Harness; 2],
+    /// The other end of each connection.
+    peer_conn_ids: BTreeMap<(usize, QuorumConnId), QuorumConnId>,
+    /// Nothing becomes durable at the leader.
+    leader_disk_stalled: bool,
+    /// What is to become durable when the leader's disk goes on.
+    pending_write: Option<Ticket>,
+}
+
+impl Pair {
+    fn start(config: impl Fn() -> EngineConfig) -> Self {
+        let mut pair = Self {
+            members: [1, 2].map(|id| Harness::member(config(), ServerId(id))),
+            peer_conn_ids: BTreeMap::new(),
+            leader_disk_stalled: false,
+            pending_write: None,
+        };
+        for (index, id) in [(LEADER, ServerId(2)), (OBSERVER, ServerId(1))] {
+            pair.send_event(index, PeerEvent::ElectionConnectionChanged(id, true));
+        }
+        for _ in 0..1000 {
+            pair.deliver_all();
+            if pair.members.iter().all(|member| member.engine.is_serving()) {
+                return pair;
+            }
+            pair.advance(10);
+        }
+        panic!("the observer finds no leader");
+    }
+
+    fn send_event(&mut self, index: usize, event: PeerEvent) {
+        let member = &mut self.members[index];
+        member
+            .engine
+            .on_peer_event(event, member.now(), member.wall());
+    }
+
+    fn advance(&mut self, ms: u64) {
+        for member in &mut self.members {
+            member.now_ms += ms;
+            let (now, wall) = (member.now(), member.wall());
+            member.engine.tick_quorum(now, wall);
+            member.engine.tick(now, wall);
+        }
+    }
+
+    /// Until nobody has anything to say.
+    fn deliver_all(&mut self) {
+        loop {
+            let [leader, observer] = &mut self.members;
+            observer.commit();
+            if self.leader_disk_stalled {
+                while leader.engine.has_pending() {
+                    leader.engine.run_pending(leader.now(), leader.wall());
+                }
+                self.pending_write = leader.take_writes().or(self.pending_write);
+            } else {
+                if let Some(last) = self.pending_write.take() {
+                    let (now, wall) = (leader.now(), leader.wall());
+                    leader
+                        .engine
+                        .on_peer_event(PeerEvent::Persisted(last), now, wall);
+                }
+                leader.commit();
+            }
+            let outboxes =
+                [LEADER, OBSERVER].map(|index| std::mem::take(&mut self.members[index].commands));
+            if outboxes.iter().all(Vec::is_empty) {
+                return;
+            }
+            for (from, command) in (0..).zip(outboxes).flat_map(|(index, commands)| {
+                let commands = commands.into_iter();
+                commands.map(move |command| (index, command))
+            }) {
+                self.execute(from, command);
+            }
+        }
+    }
+
+    fn execute(&mut self, from: usize, command: Command) {
+        let to = 1 - from;
+        match command {
+            Command::SendVote(_, vote) => {
+                let id = [ServerId(1), ServerId(2)][from];
+                self.send_event(to, PeerEvent::Vote(id, vote));
+            }
+            Command::Connect(conn_id, _) => {
+                let peer_conn_id = self.members[to]
+                    .engine
+                    .next_quorum_conn_id()
+                    .expect("it is a member");
+                self.peer_conn_ids.extend([
+                    ((from, conn_id), peer_conn_id),
+                    ((to, peer_conn_id), conn_id),
+                ]);
+                self.send_event(to, PeerEvent::QuorumConnected(peer_conn_id));
+                self.send_event(from, PeerEvent::QuorumConnected(conn_id));
+            }
+            Command::Send(conn_id, message) => {
+                let peer_conn_id = self.peer_conn_ids[&(from, conn_id)];
+                self.send_event(to, PeerEvent::Message(peer_conn_id, message));
+            }
+            Command::RoleChanged(_) => {}
+            command => panic!("neither has anything that the other lacks: {command:?}"),
+        }
+    }
+
+    /// A client of the observer.
+    fn connect(&mut self, timeout: i32) -> Client {
+        let mut client = self.members[OBSERVER].attach();
+        let request = ConnectRequest {
+            timeout,
+            ..ConnectRequest::default()
+        };
+        let mut out = BytesMut::new();
+        request.encode(&mut out);
+        self.members[OBSERVER].send_frame(&client, out.freeze());
+        self.deliver_all();
+        let response = self.members[OBSERVER].next_frame(&mut client);
+        assert!(response.is_some(), "the leader has begun the session");
+        client
+    }
+}
+
+fn small_limit_config() -> EngineConfig {
+    EngineConfig {
+        global_outstanding_limit: 10,
+        ..config()
+    }
+}
+
+/// Clients ask for so many nodes with so much data each. Says whether one that has asked for a node is read on before the leader answers.
+fn can_read_under_load(clients: usize, length: usize) -> bool {
+    let mut pair = Pair::start(small_limit_config);
+    let mut others: Vec<_> = (0..clients).map(|_| pair.connect(5000)).collect();
+    let (mut busy, idle) = (pair.connect(5000), pair.connect(5000));
+    let data = "x".repeat(length);
+    let member = &mut pair.members[OBSERVER];
+    member.send(&mut busy, OpCode::CREATE, &create("/busy", "", 0));
+    for (index, client) in others.iter_mut().enumerate() {
+        let create = create(&format!("/{index}"), &data, 0);
+        member.send(client, OpCode::CREATE, &create);
+    }
+    let can_read = member.engine.can_read(busy.conn);
+    assert!(member.engine.can_read(idle.conn), "it waits for nothing");
+    let mut dirty = Vec::new();
+    member.engine.take_dirty(&mut dirty);
+    dirty.clear();
+    pair.deliver_all();
+    let member = &mut pair.members[OBSERVER];
+    member.engine.take_dirty(&mut dirty);
+    assert!(dirty.contains(&busy.conn) && member.engine.can_read(busy.conn));
+    assert_eq!(member.received(&mut busy).len(), 1);
+    can_read
+}
+
+#[test]
+fn learner_pauses_waiting_clients_when_forwarded_backlog_is_full() {
+    assert!(can_read_under_load(9, 0));
+    assert!(!can_read_under_load(10, 0), "by number");
+    assert!(can_read_under_load(8, 7 << 20));
+    assert!(!can_read_under_load(8, 9 << 20), "by length");
+}
+
+#[test]
+fn session_paused_by_slow_leader_does_not_expire() {
+    let mut pair = Pair::start(small_limit_config);
+    let (mut busy, silent) = (pair.connect(1000), pair.connect(1000));
+    let member = &mut pair.members[OBSERVER];
+    for index in 0..11 {
+        member.send(
+            &mut busy,
+            OpCode::CREATE,
+            &create(&format!("/{index}"), "", 0),
+        );
+    }
+    assert!(!member.engine.can_read(busy.conn));
+    pair.leader_disk_stalled = true;
+    for _ in 0..40 {
+        pair.advance(50);
+        pair.deliver_all();
+    }
+    assert!(!pair.members[OBSERVER].engine.can_read(busy.conn));
+    pair.leader_disk_stalled = false;
+    pair.deliver_all();
+    let member = &mut pair.members[OBSERVER];
+    assert_eq!(member.received(&mut busy).len(), 11);
+    assert_eq!(
+        member.close_reason(&busy),
+        None,
+        "its pings wait in its socket"
+    );
+    assert_eq!(
+        member.close_reason(&silent),
+        Some(CloseReason::SessionExpired)
+    );
+}

@@ -1,0 +1,354 @@
+//! What the disk of a member of an ensemble has after a crash at any moment: the beginning of what was to be written, and nothing else.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use testkit::wait::wait_until;
+use zk_proto::Zxid;
+use zk_server_lite::ensemble::{MemberStore, MemberStoreOptions};
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::{Disk, LogOptions, StorageError, log_bytes_after};
+use zk_zab::{RecoveredState, Txn, Write};
+
+use crate::support::create;
+
+/// The accepted epoch, the current one, the last transaction, and whether the member is blank.
+type State = (u32, u32, Zxid, bool);
+
+fn open(disk: &MemoryDisk) -> Result<(MemberStore, State), StorageError> {
+    open_with(disk, 0)
+}
+
+fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State), StorageError> {
+    let options = MemberStoreOptions {
+        data_dir: "/".into(),
+        log: LogOptions {
+            preallocate,
+            ..LogOptions::default()
+        },
+        extended_types: true,
+        ..MemberStoreOptions::default()
+    };
+    let (store, database, recovered) = MemberStore::open(Arc::new(disk.clone()), options)?;
+    let RecoveredState {
+        base_zxid: base,
+        txns,
+        ..
+    } = &recovered;
+    let last = txns.last().map_or(*base, |txn| txn.zxid);
+    assert_eq!(
+        database.tree.last_zxid(),
+        last,
+        "the tree is that of the log"
+    );
+    let epochs = (recovered.accepted_epoch, recovered.current_epoch);
+    Ok((
+        store,
+        (epochs.0, epochs.1, last, recovered.may_have_lost_log),
+    ))
+}
+
+/// What a leader would send that has nothing: a snapshot file without its header, its checksums and its digest.
+fn empty_snapshot() -> Bytes {
+    let disk = MemoryDisk::new();
+    open(&disk).unwrap();
+    let file = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+    let snapshot = Bytes::from(file).slice(16..);
+    let snapshot = snapshot.slice(..snapshot.len() - 46);
+    assert!(snapshot.ends_with(b"\0\0\0\x01/"));
+    snapshot
+}
+
+/// Three histories, one after the other, and what the disk has after each write.
+fn writes() -> Vec<(Write, State)> {
+    let at = Zxid::new;
+    let append = |epoch, counter| {
+        let zxid = at(epoch, counter);
+        let bytes = create(zxid.0, &format!("/{epoch}-{counter}"), b"data");
+        Write::Append(Txn { zxid, bytes })
+    };
+    vec![
+        (Write::MayHaveLostLog(true), (0, 0, at(0, 0), true)),
+        (Write::AcceptedEpoch(1), (1, 0, at(0, 0), true)),
+        (Write::CurrentEpoch(1), (1, 1, at(0, 0), true)),
+        (append(1, 1), (1, 1, at(1, 1), true)),
+        (append(1, 2), (1, 1, at(1, 2), true)),
+        (Write::MayHaveLostLog(false), (1, 1, at(1, 2), false)),
+        (Write::AcceptedEpoch(2), (2, 1, at(1, 2), false)),
+        (Write::CurrentEpoch(2), (2, 2, at(1, 2), false)),
+        (append(2, 1), (2, 2, at(2, 1), false)),
+        (append(2, 2), (2, 2, at(2, 2), false)),
+        (Write::Truncate(at(2, 1)), (2, 2, at(2, 1), false)),
+        (Write::AcceptedEpoch(5), (5, 2, at(2, 1), false)),
+        (Write::InstallSnapshot(at(4, 7)), (5, 4, at(4, 7), false)),
+        (append(4, 8), (5, 4, at(4, 8), false)),
+        (Write::CurrentEpoch(5), (5, 5, at(4, 8), false)),
+        (append(5, 1), (5, 5, at(5, 1), false)),
+    ]
+}
+
+/// Writes until the disk ends; returns how many writes were done.
+fn write_all(disk: &MemoryDisk, snapshot: &Bytes) -> usize {
+    let Ok((mut store, _)) = open(disk) else {
+        return 0;
+    };
+    store.stage_snapshot(vec![snapshot.clone()]);
+    let writes = writes().into_iter();
+    writes
+        .take_while(|(write, _)| store.write([write.clone()]).is_ok())
+        .count()
+}
+
+#[test]
+fn fs_s30_member_recovers_after_crash_at_any_write_step() {
+    let (writes, snapshot) = (writes(), empty_snapshot());
+    let (mut steps, mut done) = (0, 0);
+    while done < writes.len() {
+        let disk = MemoryDisk::new();
+        // The first start is another test's.
+        open(&disk).unwrap();
+        disk.power_off_after(steps);
+        done = write_all(&disk, &snapshot);
+        let crashes = [
+            CrashMode::LoseAll,
+            CrashMode::KeepAll,
+            CrashMode::Tear(steps),
+            CrashMode::Tear(!steps),
+        ];
+        for crash in crashes {
+            let mut crashed = disk.crash(crash);
+            // The next start may end early, too, and so may the one after it.
+            for restart_steps in 0..12 {
+                crashed.power_off_after(restart_steps);
+                drop(open(&crashed));
+                crashed = crashed.crash(crash);
+            }
+            let (_, state) = open(&crashed)
+                .unwrap_or_else(|error| panic!("{crash:?} after {steps} steps: {error}"));
+            let before = done
+                .checked_sub(1)
+                .map_or((0, 0, Zxid(0), true), |index| writes[index].1);
+            let after = writes.get(done).map(|(_, state)| *state);
+            assert!(
+                state == before || Some(state) == after,
+                "{crash:?} after {steps} steps: {state:?}, and not {before:?} or {after:?}"
+            );
+        }
+        steps += 1;
+    }
+    assert!(steps > 50, "each write takes some steps");
+}
+
+#[test]
+fn store_accepts_writes_after_rebuild() {
+    const PREALLOCATE_BYTES: u64 = 1 << 16;
+    let disk = MemoryDisk::new();
+    let (mut store, _) = open_with(&disk, PREALLOCATE_BYTES).unwrap();
+    let append = |counter| {
+        let zxid = Zxid::new(1, counter);
+        let bytes = create(zxid.0, &format!("/{counter}"), b"data");
+        Write::Append(Txn { zxid, bytes })
+    };
+    let epochs = [Write::AcceptedEpoch(1), Write::CurrentEpoch(1)];
+    store.write(epochs).unwrap();
+    store.write([append(1), append(2)]).unwrap();
+    store.write([Write::Truncate(Zxid::new(1, 1))]).unwrap();
+    wait_until("the next log file is prepared", || {
+        let spare = disk.content(Path::new("/version-2/next-log.spare"));
+        spare.is_some_and(|spare| spare.len() as u64 == PREALLOCATE_BYTES)
+    });
+    let database = store.rebuild().unwrap();
+    assert_eq!(database.tree.last_zxid(), Zxid::new(1, 1));
+    store.write([append(2)]).unwrap();
+    store.close().unwrap();
+    let (_, (_, _, last, _)) = open(&disk).unwrap();
+    assert_eq!(last, Zxid::new(1, 2));
+}
+
+/// A member without anything would take it all into memory, and apply one transaction after the other.
+#[test]
+fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
+    let disk = MemoryDisk::new();
+    let (mut store, _) = open(&disk).unwrap();
+    let at = |counter| Zxid::new(1, counter);
+    store
+        .write([Write::AcceptedEpoch(1), Write::CurrentEpoch(1)])
+        .unwrap();
+    let data = vec![7; 1 << 20];
+    for counter in 1..=20 {
+        let bytes = create(at(counter).0, &format!("/{counter}"), &data);
+        let zxid = at(counter);
+        store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
+        if counter == 10 {
+            // Each start begins a file.
+            store.close().unwrap();
+            store = open(&disk).unwrap().0;
+        }
+    }
+    let mut first = |last, allow_snapshot| {
+        let read = store.read_log(last, allow_snapshot);
+        read.map(|(base, txns)| (base, txns[0].zxid))
+    };
+    assert_eq!(first(at(1), true), None);
+    // It has got a part already.
+    assert_eq!(first(at(1), false), Some((at(1), at(2))));
+    assert_eq!(first(at(5), false), Some((at(5), at(6))));
+    // Most of what it lacks is in files that it has the beginning of.
+    assert_eq!(first(at(11), true), Some((at(11), at(12))));
+}
+
+/// One stretch after the other, while others are read in between.
+#[test]
+fn read_log_resumes_after_previous_chunk() {
+    let disk = MemoryDisk::new();
+    let (mut store, _) = open(&disk).unwrap();
+    let at = |counter| Zxid::new(1, counter);
+    store
+        .write([Write::AcceptedEpoch(1), Write::CurrentEpoch(1)])
+        .unwrap();
+    let data = vec![7; 300_000];
+    let mut written = 0;
+    let mut write = |store: &mut MemberStore, count| {
+        for _ in 0..count {
+            written += 1;
+            let zxid = at(written);
+            let bytes = create(zxid.0, &format!("/{written}"), &data);
+            store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
+        }
+    };
+    write(&mut store, 20);
+    store.close().unwrap();
+    store = open(&disk).unwrap().0;
+    write(&mut store, 10);
+    let (mut last, mut read) = (at(1), Vec::new());
+    while let Some((base, txns)) = store.read_log(last, false) {
+        assert_eq!(base, last);
+        last = txns.last().unwrap().zxid;
+        read.extend(txns.into_iter().map(|txn| txn.zxid));
+        if read.len() % 3 == 0 {
+            store.read_log(at(2), false).unwrap();
+        }
+        if read.len() == 28 {
+            // The newest file has grown since it was looked at.
+            write(&mut store, 10);
+        }
+    }
+    let expected: Vec<_> = (2..=written).map(at).collect();
+    assert_eq!(read, expected);
+}
+
+/// A member whose log has two transactions of each of three epochs, and a file for each epoch.
+fn three_epochs(disk: &MemoryDisk) -> MemberStore {
+    let (mut store, _) = open(disk).unwrap();
+    for epoch in 1..=3 {
+        let epochs = [Write::AcceptedEpoch(epoch), Write::CurrentEpoch(epoch)];
+        store.write(epochs).unwrap();
+        store
+            .write([append(epoch, 1, ""), append(epoch, 2, "")])
+            .unwrap();
+        store.close().unwrap();
+        store = open(disk).unwrap().0;
+    }
+    store
+}
+
+fn append(epoch: u32, counter: u32, name: &str) -> Write {
+    let zxid = Zxid::new(epoch, counter);
+    let bytes = create(zxid.0, &format!("/{epoch}-{counter}{name}"), b"data");
+    Write::Append(Txn { zxid, bytes })
+}
+
+fn log_path(epoch: u32) -> PathBuf {
+    format!("/version-2/log.{:x}", Zxid::new(epoch, 1).0).into()
+}
+
+fn zxids_of((base, txns): (Zxid, Vec<Txn>)) -> (Zxid, Vec<Zxid>) {
+    (base, txns.into_iter().map(|txn| txn.zxid).collect())
+}
+
+/// The first transaction of an epoch can follow any of an earlier one. So nothing else tells that a whole epoch is missing.
+#[test]
+fn h6_purged_log_is_not_treated_as_complete() {
+    let disk = MemoryDisk::new();
+    let mut store = three_epochs(&disk);
+    let at = Zxid::new;
+    let read = store.read_log(at(1, 2), false).map(zxids_of);
+    let rest = vec![at(2, 1), at(2, 2), at(3, 1), at(3, 2)];
+    assert_eq!(read, Some((at(1, 2), rest)));
+    for epoch in 1..=2 {
+        disk.remove(&log_path(epoch)).unwrap();
+    }
+    for last in [Zxid(0), at(1, 1), at(1, 2), at(2, 2)] {
+        assert_eq!(store.read_log(last, false), None, "{last}");
+    }
+    let read = store.read_log(at(3, 1), false).map(zxids_of);
+    assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
+}
+
+/// It was started from something later, and others can have an image.
+#[test]
+fn h6_unreadable_old_log_is_not_fatal() {
+    let disk = MemoryDisk::new();
+    let mut store = three_epochs(&disk);
+    disk.put(&log_path(2), &[0xff; 100]);
+    assert_eq!(store.read_log(Zxid::new(1, 1), false), None);
+    assert!(store.read_log(Zxid::new(3, 1), false).is_some());
+    store.write([append(3, 3, "")]).unwrap();
+}
+
+/// 3.9 logs a request that does not decode under the number of the transaction before it, also as the first entry of a file.
+#[test]
+fn log_entries_with_duplicate_zxid_are_skipped() {
+    let disk = MemoryDisk::new();
+    let (mut store, _) = open(&disk).unwrap();
+    let epochs = [Write::AcceptedEpoch(1), Write::CurrentEpoch(1)];
+    store.write(epochs).unwrap();
+    let duplicates = [append(1, 2, ""), append(1, 2, "-again")];
+    store.write([append(1, 1, "")]).unwrap();
+    store.write(duplicates).unwrap();
+    store.close().unwrap();
+    let (mut store, _) = open(&disk).unwrap();
+    store
+        .write([append(1, 2, "-once-more"), append(1, 3, "")])
+        .unwrap();
+    store.close().unwrap();
+
+    let at = |counter| Zxid::new(1, counter);
+    let options = MemberStoreOptions {
+        data_dir: "/".into(),
+        ..MemberStoreOptions::default()
+    };
+    let (mut store, _, recovered) = MemberStore::open(Arc::new(disk.clone()), options).unwrap();
+    let expected = [append(1, 1, ""), append(1, 2, ""), append(1, 3, "")];
+    let kept: Vec<_> = recovered.txns.iter().cloned().map(Write::Append).collect();
+    assert_eq!(kept, expected);
+    let (base, read) = store.read_log(at(1), false).unwrap();
+    let read: Vec<_> = read.into_iter().map(Write::Append).collect();
+    assert_eq!((base, &read[..]), (at(1), &expected[1..]));
+}
+
+#[test]
+fn log_size_excludes_preallocated_zeros() {
+    let disk = MemoryDisk::new();
+    drop(three_epochs(&disk));
+    let length = |last| log_bytes_after(&disk, Path::new("/version-2"), last).unwrap();
+    let before = length(Zxid::new(1, 1));
+    assert!(before > 0);
+    let mut newest = disk.content(&log_path(3)).unwrap();
+    newest.resize(1 << 20, 0);
+    disk.put(&log_path(3), &newest);
+    assert_eq!(length(Zxid::new(1, 1)), before);
+}
+
+/// Also if the member was started before that, or is started again before there is a leader.
+#[test]
+fn initialize_file_durably_clears_may_have_lost_log() {
+    let disk = MemoryDisk::new();
+    let may_have_lost_log = || open(&disk).unwrap().1.3;
+    assert!(may_have_lost_log());
+    disk.put(Path::new("/initialize"), b"");
+    assert!(!may_have_lost_log());
+    assert_eq!(disk.content(Path::new("/initialize")), None);
+    assert!(!may_have_lost_log());
+}
