@@ -1,4 +1,4 @@
-//! Access control lists: permissions, identities, and the entries that join the two.
+//! Access control lists (ACLs): permissions, identities and ACL entries.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,31 +12,35 @@ use crate::jute::{
     Decode, Encode, Field, Reader, Ustring, put_int, put_ustring, put_vector, record_is_field,
 };
 
-/// A set of permissions. Bits that ZooKeeper gives no meaning are kept as they come, as its servers do.
+/// A set of permissions.
+///
+/// Undefined bits are preserved, as they are by ZooKeeper servers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Perms(pub i32);
 
 impl Perms {
-    /// Read data, children and, on newer servers, see that the node exists.
+    /// Permission to read a node's data and list its children.
+    ///
+    /// Newer servers also require it for `exists`.
     pub const READ: Self = Self(1);
-    /// Set data.
+    /// Permission to set a node's data.
     pub const WRITE: Self = Self(2);
-    /// Create children.
+    /// Permission to create children.
     pub const CREATE: Self = Self(4);
-    /// Delete children.
+    /// Permission to delete children.
     pub const DELETE: Self = Self(8);
-    /// Set the ACL.
+    /// Permission to set a node's ACL.
     pub const ADMIN: Self = Self(16);
-    /// All of them.
+    /// All permissions.
     pub const ALL: Self = Self(31);
 
-    /// Whether every permission of `other` is in this set.
+    /// Returns `true` if this set includes every permission in `other`.
     #[must_use]
     pub fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Whether the sets share a permission.
+    /// Returns `true` if the two sets have at least one permission in common.
     #[must_use]
     pub fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
@@ -51,7 +55,7 @@ impl BitOr for Perms {
 }
 
 impl fmt::Debug for Perms {
-    /// As ZooKeeper's shell writes them: `cdrwa`.
+    /// Formats the permissions as `zkCli.sh` does, for example `cdrwa`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let letters = [
             (Self::CREATE, 'c'),
@@ -75,14 +79,14 @@ impl fmt::Debug for Perms {
 
 newtype_field!(Perms, i32);
 
-/// Who: a scheme and an id in it, such as `digest` and `user:hash`.
+/// An identity within an authentication scheme, such as `user:hash` in the `digest` scheme.
 ///
-/// `Debug` omits the hash of a `digest` id, and the password that `auth:user:password` carries.
+/// The `Debug` output redacts the hash of a `digest` id and the password in `auth:user:password`.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Id {
-    /// `world`, `ip`, `digest`, `auth`, `x509`, `sasl`, or one a server was taught.
+    /// The scheme: `world`, `ip`, `digest`, `auth`, `x509`, `sasl`, or a custom one.
     pub scheme: Cow<'static, str>,
-    /// What the scheme makes of it.
+    /// The identifier, in a format defined by the scheme.
     pub id: Cow<'static, str>,
 }
 
@@ -100,7 +104,7 @@ impl fmt::Debug for Id {
 }
 
 impl Id {
-    /// An identity of `scheme`.
+    /// Creates an identity from a scheme and an identifier.
     #[must_use]
     pub fn new(scheme: impl Into<Cow<'static, str>>, id: impl Into<Cow<'static, str>>) -> Self {
         Self {
@@ -109,7 +113,7 @@ impl Id {
         }
     }
 
-    /// Everyone: `world:anyone`.
+    /// Returns `world:anyone`, which matches every client.
     #[must_use]
     #[doc(alias = "ANYONE_ID_UNSAFE")]
     pub const fn anyone() -> Self {
@@ -119,7 +123,7 @@ impl Id {
         }
     }
 
-    /// Whoever creates the node, under each identity its connection has: `auth:`.
+    /// Returns `auth:`, which stands for every authenticated identity of the node's creator.
     #[must_use]
     #[doc(alias = "AUTH_IDS")]
     pub const fn creator() -> Self {
@@ -130,28 +134,28 @@ impl Id {
     }
 }
 
-/// One entry of an access control list: who may do what.
+/// An ACL entry, which grants a set of permissions to an identity.
 ///
 /// ```
 /// use zk_proto::{Acl, Id, Perms};
 ///
-/// // Everybody reads; the address 10.1.2.3 also writes.
-/// let list = [
+/// // Any client can read; only 10.1.2.3 can write.
+/// let acl = [
 ///     Acl::read_unsafe(),
 ///     Acl { perms: Perms::READ | Perms::WRITE, id: Id::new("ip", "10.1.2.3") },
 /// ];
-/// assert!(list[1].perms.contains(Perms::WRITE));
+/// assert!(acl[1].perms.contains(Perms::WRITE));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Acl {
-    /// What.
+    /// The permissions granted.
     pub perms: Perms,
-    /// Who.
+    /// The identity that receives the permissions.
     pub id: Id,
 }
 
 impl Acl {
-    /// Everything to everyone: Curator's and ZooKeeper's `OPEN_ACL_UNSAFE`.
+    /// Returns an entry that grants all permissions to any client (`OPEN_ACL_UNSAFE`).
     #[must_use]
     #[doc(alias = "OPEN_ACL_UNSAFE")]
     pub const fn open_unsafe() -> Self {
@@ -161,7 +165,7 @@ impl Acl {
         }
     }
 
-    /// Reading to everyone: `READ_ACL_UNSAFE`.
+    /// Returns an entry that grants read permission to any client (`READ_ACL_UNSAFE`).
     #[must_use]
     #[doc(alias = "READ_ACL_UNSAFE")]
     pub const fn read_unsafe() -> Self {
@@ -171,7 +175,7 @@ impl Acl {
         }
     }
 
-    /// Everything to the creator: `CREATOR_ALL_ACL`.
+    /// Returns an entry that grants all permissions to the node's creator (`CREATOR_ALL_ACL`).
     #[must_use]
     #[doc(alias = "CREATOR_ALL_ACL")]
     pub const fn creator_all() -> Self {
@@ -182,14 +186,14 @@ impl Acl {
     }
 }
 
-/// A list of this one entry, for whoever takes an `impl Into<Vec<Acl>>`.
+/// Lets a single entry be passed as an `impl Into<Vec<Acl>>`.
 impl From<Acl> for Vec<Acl> {
     fn from(acl: Acl) -> Self {
         vec![acl]
     }
 }
 
-/// The usual schemes and ids become statics, so that the lists of almost every create cost no allocation.
+/// Maps common schemes and ids to static strings, so that decoding them does not allocate.
 fn intern(text: Ustring<'_>) -> Cow<'static, str> {
     match text.as_str() {
         Some("world") => Cow::Borrowed("world"),
@@ -199,7 +203,7 @@ fn intern(text: Ustring<'_>) -> Cow<'static, str> {
         Some("ip") => Cow::Borrowed("ip"),
         Some("sasl") => Cow::Borrowed("sasl"),
         Some("x509") => Cow::Borrowed("x509"),
-        // A null scheme or id is as invalid as an empty one, and every server refuses both.
+        // Treat null as empty; servers reject both.
         Some("") | None => Cow::Borrowed(""),
         Some(other) => Cow::Owned(other.to_owned()),
     }
@@ -242,7 +246,7 @@ impl Encode for Acl {
     }
 }
 
-/// The list of almost every create, as it travels: one entry, everything to `world:anyone`.
+/// The wire encoding of `OPEN_ACL_UNSAFE`, which almost every create request uses.
 const ENCODED_OPEN_ACL: [u8; 27] = *b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 
 impl<'a> Field<'a> for Acl {

@@ -1,5 +1,7 @@
-//! Operation codes and error codes. They are newtypes with constants, so that a code which this crate does not know can
-//! be decoded and encoded unchanged. They print as their constants are named.
+//! Operation codes and error codes.
+//!
+//! Both are newtypes with associated constants rather than enums, so that unknown codes round-trip
+//! unchanged. Known codes display as the name of their constant.
 
 use std::fmt;
 
@@ -27,7 +29,7 @@ macro_rules! codes {
         impl $name {
             $($(#[$doc])* $(#[doc(alias = $java)])? pub const $constant: Self = Self($value);)*
 
-            /// The name of the constant, or `None` for a code this crate does not know.
+            /// Returns the name of the constant, or `None` if the code is unknown.
             #[must_use]
             pub fn name(self) -> Option<&'static str> {
                 match self.0 {
@@ -36,7 +38,8 @@ macro_rules! codes {
                 }
             }
 
-            /// ZooKeeper's own spelling of the name, as in the logs and errors of Java.
+            /// Returns the name used in Apache ZooKeeper's logs and errors, or `None` if the code
+            /// is unknown.
             #[must_use]
             pub fn java_name(self) -> Option<&'static str> {
                 match self.0 {
@@ -66,23 +69,23 @@ macro_rules! codes {
 }
 
 codes! {
-    /// What a request asks for, and what a transaction does.
+    /// The type of a request or transaction.
     OpCode, "opcode", {
-        /// Ends the session.
+        /// Closes the session.
         CLOSE_SESSION = -11, "closeSession";
-        /// Starts a session; a transaction only, never a client's request.
+        /// Creates a session. Appears only in transactions; clients never send it.
         CREATE_SESSION = -10, "createSession";
-        /// A failed transaction, or a failed result in a multi.
+        /// Marks a failed transaction or a failed operation in a multi.
         ERROR = -1, "error";
-        /// Never sent.
+        /// Reserved; never sent on the wire.
         NOTIFICATION = 0, "notification";
         /// Creates a node.
         CREATE = 1, "create";
         /// Deletes a node.
         DELETE = 2, "delete";
-        /// Asks for a node's Stat.
+        /// Reads a node's `Stat`, if the node exists.
         EXISTS = 3, "exists";
-        /// Reads a node's data and Stat.
+        /// Reads a node's data and `Stat`.
         GET_DATA = 4, "getData";
         /// Writes a node's data.
         SET_DATA = 5, "setData";
@@ -92,43 +95,43 @@ codes! {
         SET_ACL = 7, "setACL";
         /// Lists a node's children.
         GET_CHILDREN = 8, "getChildren";
-        /// Makes the serving server catch up with the leader.
+        /// Waits for the connected server to catch up with the leader.
         SYNC = 9, "sync";
         /// Keeps the session alive.
         PING = 11, "ping";
-        /// Lists a node's children and reads its Stat.
+        /// Lists a node's children and reads its `Stat`.
         GET_CHILDREN2 = 12, "getChildren2";
-        /// Asserts a node's version; only inside a multi.
+        /// Checks a node's version. Valid only inside a multi.
         CHECK = 13, "check";
-        /// Several writes as one transaction.
+        /// Applies several writes atomically.
         MULTI = 14, "multi";
-        /// Creates a node and returns its Stat.
+        /// Creates a node and returns its `Stat`.
         CREATE2 = 15, "create2";
         /// Changes the ensemble's membership.
         RECONFIG = 16, "reconfig";
-        /// Asks whether a watch is registered.
+        /// Checks whether a watch is registered.
         CHECK_WATCHES = 17, "checkWatches";
         /// Removes a watch.
         REMOVE_WATCHES = 18, "removeWatches";
         /// Creates a container node.
         CREATE_CONTAINER = 19, "createContainer";
-        /// Deletes an empty container; made by servers only.
+        /// Deletes an empty container node. Issued only by servers.
         DELETE_CONTAINER = 20, "deleteContainer";
-        /// Creates a node with a time to live.
+        /// Creates a TTL node.
         CREATE_TTL = 21, "createTTL";
-        /// Several reads in one request; not atomic.
+        /// Performs several reads in one request, without atomicity.
         MULTI_READ = 22, "multiRead";
-        /// Adds an identity to the connection.
+        /// Adds authentication credentials to the connection.
         AUTH = 100, "auth";
-        /// Registers watches again after a reconnect.
+        /// Re-registers watches after a reconnect.
         SET_WATCHES = 101, "setWatches";
-        /// One round of a SASL exchange.
+        /// Performs one round of a SASL exchange.
         SASL = 102, "sasl";
         /// Lists the session's ephemeral nodes.
         GET_EPHEMERALS = 103, "getEphemerals";
         /// Counts all descendants of a node.
         GET_ALL_CHILDREN_NUMBER = 104, "getAllChildrenNumber";
-        /// Registers watches again, persistent ones included.
+        /// Re-registers watches after a reconnect, including persistent watches.
         SET_WATCHES2 = 105, "setWatches2";
         /// Registers a persistent watch.
         ADD_WATCH = 106, "addWatch";
@@ -138,96 +141,97 @@ codes! {
 }
 
 codes! {
-    /// How a request ended, in ZooKeeper's numbers.
+    /// The result code of a request, corresponding to Java's `KeeperException.Code`.
     ErrorCode, "error code", {
-        /// It worked.
+        /// The request succeeded.
         OK = 0;
-        /// Range marker for system errors; servers do not send it.
+        /// Marks the start of the system error range. Servers never return it.
         SYSTEM_ERROR = -1, "SYSTEMERROR";
-        /// Inside a multi: not tried, since an operation before it failed.
+        /// The operation was skipped because an earlier operation in the same multi failed.
         #[doc(alias("RuntimeInconsistencyException", "RuntimeInconsistency", "RolledBackError"))]
         RUNTIME_INCONSISTENCY = -2, "RUNTIMEINCONSISTENCY";
-        /// Servers do not send it.
+        /// A data inconsistency was found. Servers never return this code.
         DATA_INCONSISTENCY = -3, "DATAINCONSISTENCY";
-        /// Made by clients: the connection was lost.
+        /// The connection to the server was lost. Generated by the client.
         #[doc(alias("ConnectionLossException", "ConnectionLoss"))]
         CONNECTION_LOSS = -4, "CONNECTIONLOSS";
-        /// The request's bytes do not decode, or the server met an unexpected condition.
+        /// The server could not decode the request, or hit an unexpected condition.
         #[doc(alias = "MarshallingErrorException")]
         MARSHALLING_ERROR = -5, "MARSHALLINGERROR";
-        /// The server does not know or does not allow the operation.
+        /// The operation is unknown to the server or disabled on it.
         #[doc(alias("UnimplementedException", "UnimplementedError"))]
         UNIMPLEMENTED = -6;
-        /// Made by clients.
+        /// The operation timed out. Generated by the client.
         #[doc(alias("OperationTimeoutException", "OperationTimeoutError"))]
         OPERATION_TIMEOUT = -7, "OPERATIONTIMEOUT";
-        /// A malformed path, flag, TTL or configuration.
+        /// The request contains an invalid path, flag, TTL or configuration.
         #[doc(alias("BadArgumentsException", "BadArgumentsError"))]
         BAD_ARGUMENTS = -8, "BADARGUMENTS";
-        /// The session is not known.
+        /// The server does not recognize the session.
         #[doc(alias = "UnknownSessionException")]
         UNKNOWN_SESSION = -12, "UNKNOWNSESSION";
-        /// Reconfiguration without a synced quorum of the new members.
+        /// The reconfiguration failed because no quorum of the new members is in sync with the
+        /// leader.
         #[doc(alias("NewConfigNoQuorumException", "NewConfigNoQuorumError"))]
         NEW_CONFIG_NO_QUORUM = -13, "NEWCONFIGNOQUORUM";
-        /// Another reconfiguration is under way.
+        /// Another reconfiguration is in progress.
         #[doc(alias("ReconfigInProgressException", "ReconfigInProcessError"))]
         RECONFIG_IN_PROGRESS = -14, "RECONFIGINPROGRESS";
-        /// Range marker for API errors; servers do not send it.
+        /// Marks the start of the API error range. Servers never return it.
         API_ERROR = -100, "APIERROR";
         /// The node, or its parent, does not exist.
         #[doc(alias("NoNodeException", "NoNodeError"))]
         NO_NODE = -101, "NONODE";
-        /// The ACL denies it.
+        /// The ACL does not permit the operation.
         #[doc(alias("NoAuthException", "NoAuthError"))]
         NO_AUTH = -102, "NOAUTH";
-        /// The version differs from the expected one.
+        /// The node's version does not match the expected version.
         #[doc(alias("BadVersionException", "BadVersionError"))]
         BAD_VERSION = -103, "BADVERSION";
-        /// The parent is ephemeral.
+        /// The parent node is ephemeral and cannot have children.
         #[doc(alias("NoChildrenForEphemeralsException", "NoChildrenForEphemeralsError"))]
         NO_CHILDREN_FOR_EPHEMERALS = -108, "NOCHILDRENFOREPHEMERALS";
-        /// The node exists already.
+        /// The node already exists.
         #[doc(alias("NodeExistsException", "NodeExistsError"))]
         NODE_EXISTS = -110, "NODEEXISTS";
-        /// The node has children.
+        /// The node cannot be deleted because it has children.
         #[doc(alias("NotEmptyException", "NotEmptyError"))]
         NOT_EMPTY = -111, "NOTEMPTY";
-        /// The session is over.
+        /// The session has expired.
         #[doc(alias("SessionExpiredException", "SessionExpiredError"))]
         SESSION_EXPIRED = -112, "SESSIONEXPIRED";
-        /// Made by clients.
+        /// An invalid callback was specified. Generated by the client.
         INVALID_CALLBACK = -113, "INVALIDCALLBACK";
-        /// The ACL list is null, empty or malformed.
+        /// The ACL is null, empty or malformed.
         #[doc(alias("InvalidACLException", "InvalidACLError"))]
         INVALID_ACL = -114, "INVALIDACL";
-        /// The identity was refused; the server closes the connection.
+        /// Authentication failed. The server closes the connection.
         #[doc(alias("AuthFailedException", "AuthFailedError"))]
         AUTH_FAILED = -115, "AUTHFAILED";
-        /// The session moved to another server; seen as a closed connection.
+        /// The session has moved to another server. Clients observe this as a closed connection.
         #[doc(alias("SessionMovedException", "SessionMovedError"))]
         SESSION_MOVED = -118, "SESSIONMOVED";
-        /// A write on a read-only server.
+        /// A write was sent to a read-only server.
         #[doc(alias("NotReadOnlyException", "NotReadOnlyCallError"))]
         NOT_READ_ONLY = -119, "NOTREADONLY";
-        /// An ephemeral node on a local session.
+        /// A local session tried to create an ephemeral node.
         #[doc(alias = "EphemeralOnLocalSessionException")]
         EPHEMERAL_ON_LOCAL_SESSION = -120, "EPHEMERALONLOCALSESSION";
-        /// There is no such watch.
+        /// No matching watch is registered.
         #[doc(alias = "NoWatcherException")]
         NO_WATCHER = -121, "NOWATCHER";
-        /// Made by clients.
+        /// The request timed out. Generated by the client.
         #[doc(alias = "RequestTimeoutException")]
         REQUEST_TIMEOUT = -122, "REQUESTTIMEOUT";
-        /// Reconfiguration is switched off.
+        /// Reconfiguration is disabled on the server.
         #[doc(alias = "ReconfigDisabledException")]
         RECONFIG_DISABLED = -123, "RECONFIGDISABLED";
-        /// The server wants an authenticated connection.
+        /// The server requires authentication, and the connection is not authenticated.
         SESSION_CLOSED_REQUIRE_SASL_AUTH = -124, "SESSIONCLOSEDREQUIRESASLAUTH";
-        /// A hard quota is exceeded.
+        /// The operation would exceed a hard quota.
         #[doc(alias = "QuotaExceededException")]
         QUOTA_EXCEEDED = -125, "QUOTAEXCEEDED";
-        /// The server is throttling.
+        /// The server throttled the request.
         #[doc(alias = "ThrottledOpException")]
         THROTTLED_OP = -127, "THROTTLEDOP";
     }

@@ -1,10 +1,10 @@
-//! The seven kinds of node that a client can create, and how servers store the kind in the owner field of a node.
+//! Node creation modes and their encoding in a node's stored `ephemeralOwner` field.
 
 use std::time::Duration;
 
 use crate::ids::SessionId;
 
-/// How a node is created, and when the server deletes it by itself.
+/// The kind of node to create, which determines its lifetime and naming.
 ///
 /// ```
 /// use zk_proto::CreateMode;
@@ -14,25 +14,26 @@ use crate::ids::SessionId;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum CreateMode {
-    /// Stays until deleted.
+    /// A node that exists until it is explicitly deleted.
     #[default]
     Persistent,
-    /// Goes with the session that created it.
+    /// A node that is deleted when the session that created it expires or is closed.
     Ephemeral,
-    /// Persistent, with the parent's counter appended to its name.
+    /// A persistent node whose name gets a sequence number appended.
     PersistentSequential,
-    /// Ephemeral, with the parent's counter appended to its name.
+    /// An ephemeral node whose name gets a sequence number appended.
     EphemeralSequential,
-    /// Deleted by the server some time after its last child went.
+    /// A node that the server deletes some time after its last child is deleted.
     Container,
-    /// Deleted by the server when it has no children and was not set for its time to live.
+    /// A node that the server deletes once it has no children and has not been modified within its
+    /// TTL.
     PersistentWithTtl,
-    /// The same, with the parent's counter appended to its name.
+    /// A TTL node whose name gets a sequence number appended.
     PersistentSequentialWithTtl,
 }
 
 impl CreateMode {
-    /// The number on the wire.
+    /// Returns the value of the `flags` field in a create request.
     #[must_use]
     pub const fn flags(self) -> i32 {
         match self {
@@ -46,7 +47,7 @@ impl CreateMode {
         }
     }
 
-    /// The mode of a number on the wire, or `None` for one that means nothing.
+    /// Returns the mode for a create request's `flags` field, or `None` if the value is invalid.
     #[must_use]
     pub const fn from_flags(flags: i32) -> Option<Self> {
         Some(match flags {
@@ -61,13 +62,13 @@ impl CreateMode {
         })
     }
 
-    /// Whether the node goes with its session.
+    /// Returns `true` if the node is deleted when its session expires or is closed.
     #[must_use]
     pub const fn is_ephemeral(self) -> bool {
         matches!(self, Self::Ephemeral | Self::EphemeralSequential)
     }
 
-    /// Whether the server appends the parent's counter to the name.
+    /// Returns `true` if the server appends a sequence number to the node's name.
     #[must_use]
     pub const fn is_sequential(self) -> bool {
         matches!(
@@ -78,7 +79,7 @@ impl CreateMode {
         )
     }
 
-    /// Whether the mode needs a time to live.
+    /// Returns `true` if the mode requires a TTL.
     #[must_use]
     pub const fn is_ttl(self) -> bool {
         matches!(
@@ -88,19 +89,19 @@ impl CreateMode {
     }
 }
 
-/// The longest time to live, in milliseconds: 40 bits.
+/// The maximum TTL in milliseconds, limited by its 40-bit encoding.
 pub const MAX_TTL_MS: i64 = (1 << 40) - 1;
 
-/// What a node's stored owner field says about its kind.
+/// The kind of a node, as encoded in its stored `ephemeralOwner` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EphemeralOwner {
     /// A persistent node.
     None,
-    /// An ephemeral node of this session.
+    /// An ephemeral node owned by the given session.
     Session(SessionId),
-    /// A container.
+    /// A container node.
     Container,
-    /// A node with a time to live, in milliseconds.
+    /// A TTL node, with its TTL in milliseconds.
     Ttl(i64),
 }
 
@@ -108,13 +109,17 @@ impl EphemeralOwner {
     const CONTAINER: i64 = i64::MIN;
     const EXTENDED: i64 = 0xff << 56;
 
-    /// Reads a stored owner. Without `extended_types` a TTL owner is a session's, as on a server where they are off.
+    /// Decodes a stored `ephemeralOwner` value.
+    ///
+    /// If `extended_types` is `false`, a TTL value is interpreted as a session id, as on a server
+    /// with extended types disabled.
     #[must_use]
     pub const fn from_stored(owner: i64, extended_types: bool) -> Self {
         match owner {
             0 => Self::None,
             Self::CONTAINER => Self::Container,
-            // The top byte marks an extended type; bits 40 to 55 say which, and 0 is the only one there is: TTL.
+            // A top byte of 0xff marks an extended type, and bits 40 to 55 select which one. The
+            // only type defined is TTL (0).
             _ if extended_types && (owner as u64) >> 40 == 0xff_0000 => {
                 Self::Ttl(owner & MAX_TTL_MS)
             }
@@ -122,7 +127,7 @@ impl EphemeralOwner {
         }
     }
 
-    /// The number to store.
+    /// Returns the value to store in the `ephemeralOwner` field.
     #[must_use]
     pub const fn to_stored(self) -> i64 {
         match self {
@@ -133,7 +138,7 @@ impl EphemeralOwner {
         }
     }
 
-    /// What clients see: the session of an ephemeral node, else 0.
+    /// Returns the owner reported to clients: the session id for an ephemeral node, otherwise 0.
     #[must_use]
     pub const fn client_visible(self) -> SessionId {
         match self {
@@ -143,7 +148,9 @@ impl EphemeralOwner {
     }
 }
 
-/// A time to live as the wire carries it: whole milliseconds, rounded up, or `None` if it is zero or above 40 bits.
+/// Converts a TTL to milliseconds, rounding up.
+///
+/// Returns `None` if the TTL is zero or exceeds [`MAX_TTL_MS`].
 #[must_use]
 pub fn ttl_ms(ttl: Duration) -> Option<i64> {
     let ms = i64::try_from(ttl.as_nanos().div_ceil(1_000_000)).ok()?;
@@ -165,7 +172,7 @@ mod tests {
         ] {
             assert_eq!(EphemeralOwner::from_stored(owner.to_stored(), true), owner);
         }
-        // disk-formats, 5: one hour is stored as 0xff0000000036ee80.
+        // A one-hour TTL is stored as 0xff0000000036ee80 (disk-formats, 5).
         assert_eq!(
             EphemeralOwner::Ttl(3_600_000).to_stored() as u64,
             0xff00_0000_0036_ee80

@@ -1,36 +1,37 @@
-//! `DecodeError`, the error of everything here that decodes bytes. It names the record, the field and the offset.
+//! The error type for record decoding.
 
 use std::fmt;
 
-/// Why a field could not be read.
+/// The reason a field could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DecodeErrorKind {
-    /// The frame ends before the field does: `needed` more bytes were wanted, `available` are left.
+    /// The frame ended before the field was complete.
     Truncated {
-        /// Bytes the field needs.
+        /// The number of bytes the field requires.
         needed: usize,
-        /// Bytes left in the frame.
+        /// The number of bytes remaining in the frame.
         available: usize,
     },
-    /// A buffer or string length that is negative and not −1 (jute's null).
+    /// A buffer or string has a negative length other than -1, which encodes null.
     NegativeLength(i32),
-    /// A number with no meaning at this place, such as an unknown transaction type.
+    /// The field has an invalid value, such as an unknown transaction type.
     BadValue(i64),
 }
 
-/// A frame, log entry or snapshot whose bytes do not form the expected record.
+/// An error returned when a frame, log entry or snapshot does not contain the expected record.
 ///
-/// Decoding allocates nothing before it is sure that the bytes are there, so an error costs no memory.
+/// Decoders check that the input is present before allocating for it, so a bogus length cannot
+/// trigger a large allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DecodeError {
-    /// The record being read, in ZooKeeper's own spelling.
+    /// The name of the record being decoded.
     pub record: &'static str,
-    /// The field that did not fit.
+    /// The name of the field that failed to decode.
     pub field: &'static str,
-    /// Where the field starts, in bytes from the start of the frame.
+    /// The byte offset of the field from the start of the frame.
     pub offset: usize,
-    /// What was wrong with it.
+    /// The reason decoding failed.
     pub kind: DecodeErrorKind,
 }
 
@@ -43,12 +44,12 @@ impl fmt::Display for DecodeError {
         )?;
         match self.kind {
             DecodeErrorKind::Truncated { needed, available } => {
-                write!(f, "needs {needed} bytes, {available} are left")
+                write!(f, "expected {needed} bytes, found only {available}")
             }
             DecodeErrorKind::NegativeLength(len) => {
-                write!(f, "length {len} is negative and not -1")
+                write!(f, "invalid negative length {len} (only -1 is allowed)")
             }
-            DecodeErrorKind::BadValue(value) => write!(f, "value {value} has no meaning here"),
+            DecodeErrorKind::BadValue(value) => write!(f, "invalid value {value}"),
         }
     }
 }

@@ -1,21 +1,24 @@
-//! Frames: four bytes that give a length, then as many bytes. What is in them does not matter here.
+//! Length-prefixed framing: a four-byte length followed by an opaque payload.
 //!
-//! The decoder takes whole frames out of a buffer that grows as bytes arrive. It never reserves memory for an announced
-//! length, so a peer that announces a large frame and sends nothing takes no memory.
+//! The decoder extracts complete frames from a buffer that grows as bytes arrive. It never
+//! allocates based on the length prefix, so a peer cannot consume memory by declaring a large frame
+//! and then sending nothing.
 
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The largest frame Apache ZooKeeper accepts by default (`jute.maxbuffer`), in bytes, without the length itself.
+/// Apache ZooKeeper's default maximum frame size (`jute.maxbuffer`), excluding the length prefix.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 0xf_ffff;
 
-/// A length that no frame may have. The connection cannot be read on from here.
+/// An error returned when a frame's length prefix is negative or exceeds the limit.
+///
+/// The stream cannot be decoded past this point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameError {
-    /// The announced length.
+    /// The length declared by the prefix.
     pub length: i32,
-    /// The largest length accepted.
+    /// The maximum accepted length.
     pub max: usize,
 }
 
@@ -31,7 +34,7 @@ impl fmt::Display for FrameError {
 
 impl std::error::Error for FrameError {}
 
-/// Cuts frames out of a byte stream.
+/// A decoder that splits a byte stream into frames.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -50,16 +53,18 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// Accepts frames of up to `max` bytes.
+    /// Creates a decoder that accepts payloads of up to `max` bytes.
     #[must_use]
     pub const fn new(max: usize) -> Self {
         Self { max }
     }
 
-    /// Takes the next whole frame off the front of `buffer`, without its length; `None` when it has not arrived whole.
+    /// Removes the next frame from `buffer` and returns its payload.
+    ///
+    /// Returns `None` if the frame is still incomplete.
     ///
     /// # Errors
-    /// When the announced length is negative or above the limit. `buffer` is left as it is.
+    /// Fails if the length prefix is negative or exceeds the limit, leaving `buffer` unchanged.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
         let Some(prefix) = buffer.first_chunk::<4>() else {
             return Ok(None);
@@ -81,10 +86,12 @@ impl FrameDecoder {
         Ok(Some(buffer.split_to(length).freeze()))
     }
 
-    /// How many more bytes the frame at the front needs, if its length has arrived: a hint for the next read.
+    /// Returns the number of bytes needed to complete the next frame, as a size hint for reads.
+    ///
+    /// Returns `None` if the length prefix is still incomplete.
     ///
     /// # Errors
-    /// As [`decode`](Self::decode).
+    /// Fails under the same conditions as [`decode`](Self::decode).
     pub fn bytes_needed(&self, buffer: &BytesMut) -> Result<Option<usize>, FrameError> {
         let Some(prefix) = buffer.first_chunk::<4>() else {
             return Ok(None);
@@ -100,25 +107,27 @@ impl FrameDecoder {
     }
 }
 
-/// Where a frame begun by [`begin_frame`] has its length.
+/// The position of an unfinished frame's length prefix, returned by [`begin_frame`].
 #[derive(Debug)]
-#[must_use = "a frame that is not ended has no length"]
+#[must_use = "pass the mark to `end_frame` to write the frame's length"]
 pub struct FrameMark(usize);
 
-/// Starts a frame at the end of `out`; what is appended until [`end_frame`] is its content.
+/// Starts a frame at the end of `out`.
+///
+/// Everything appended before the call to [`end_frame`] becomes the payload.
 pub fn begin_frame(out: &mut BytesMut) -> FrameMark {
     let mark = FrameMark(out.len());
     out.put_i32(0);
     mark
 }
 
-/// Ends the frame: writes its length where it began.
+/// Finishes a frame by filling in its length prefix.
 ///
 /// # Panics
-/// When `out` was cut below the mark, or the frame is longer than `i32::MAX`.
+/// Panics if `out` was truncated past the mark, or if the payload exceeds `i32::MAX` bytes.
 pub fn end_frame(out: &mut BytesMut, mark: FrameMark) {
     let FrameMark(start) = mark;
-    let length = i32::try_from(out.len() - start - 4).expect("a frame is shorter than i32::MAX");
+    let length = i32::try_from(out.len() - start - 4).expect("frame length fits in an i32");
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 

@@ -1,5 +1,4 @@
-//! Newtypes for three numbers that must not be confused: the number of a request (xid), of a transaction (zxid) and of a
-//! session.
+//! Newtypes for request ids (xids), transaction ids (zxids) and session ids.
 
 use std::fmt;
 
@@ -8,18 +7,18 @@ use bytes::BytesMut;
 use crate::error::DecodeError;
 use crate::jute::{Field, Reader};
 
-/// The number a client gives a request; the reply carries it back. Opaque to the server.
+/// A client-assigned request id, which the server treats as opaque and echoes in the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Xid(pub i32);
 
 impl Xid {
-    /// A watch event, from the server only.
+    /// The reserved xid of watch events. Sent only by servers.
     pub const NOTIFICATION: Self = Self(-1);
-    /// A ping and its reply.
+    /// The reserved xid of pings and their replies.
     pub const PING: Self = Self(-2);
-    /// An auth packet and its reply.
+    /// The reserved xid of auth packets and their replies.
     pub const AUTH: Self = Self(-4);
-    /// A watch re-registration.
+    /// The reserved xid of requests that re-register watches.
     pub const SET_WATCHES: Self = Self(-8);
 }
 
@@ -29,24 +28,26 @@ impl fmt::Display for Xid {
     }
 }
 
-/// The position of a transaction in the one history all servers share: epoch in the high 32 bits, counter in the low.
+/// A transaction id, which defines the total order of transactions in an ensemble.
+///
+/// The high 32 bits hold the epoch and the low 32 bits hold a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Zxid(pub i64);
 
 impl Zxid {
-    /// The zxid of an epoch's `counter`-th transaction.
+    /// Creates a zxid from an epoch and a counter.
     #[must_use]
     pub fn new(epoch: u32, counter: u32) -> Self {
         Self((i64::from(epoch) << 32) | i64::from(counter))
     }
 
-    /// The epoch of the leader that made the transaction.
+    /// Returns the epoch of the leader that proposed the transaction.
     #[must_use]
     pub fn epoch(self) -> u32 {
         (self.0 >> 32) as u32
     }
 
-    /// The transaction's number within its epoch.
+    /// Returns the transaction's sequence number within its epoch.
     #[must_use]
     pub fn counter(self) -> u32 {
         self.0 as u32
@@ -65,7 +66,9 @@ impl fmt::Debug for Zxid {
     }
 }
 
-/// A session's id. 0 in a connect request asks for a new session.
+/// A session id.
+///
+/// A client sends 0 in its connect request to create a new session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct SessionId(pub i64);
 

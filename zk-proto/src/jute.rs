@@ -1,11 +1,11 @@
-//! Jute, the serialization of all ZooKeeper records: its primitive types, and the traits `Encode` and `Decode`. This
-//! module knows no record.
+//! Primitives and traits for Jute, the serialization format of all ZooKeeper records.
 //!
-//! All integers are big-endian; a record is its fields in order, without tags and padding. Buffers, strings and vectors
-//! start with a length or count of four bytes, where −1 means null.
+//! Integers are big-endian. A record is the concatenation of its fields, without tags or padding.
+//! Buffers, strings and vectors start with a four-byte length or count, where -1 means null.
 //!
-//! Decoding does not copy: a string is a slice of the frame, and a buffer is a [`Bytes`] that shares the frame's memory.
-//! A vector reserves no more room than the remaining bytes of the frame could fill, whatever count it announces.
+//! Decoding is zero-copy: a string is a slice of the frame, and a buffer is a [`Bytes`] that shares
+//! the frame's memory. The capacity reserved for a vector is bounded by the bytes remaining in the
+//! frame, regardless of its declared count.
 
 use std::borrow::Cow;
 
@@ -13,48 +13,48 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::{DecodeError, DecodeErrorKind};
 
-/// Something that can be written as jute.
+/// A type that can be encoded as Jute.
 pub trait Encode {
     /// Appends the record's fields to `out`.
     fn encode(&self, out: &mut BytesMut);
 }
 
-/// Something that can be read from jute.
+/// A type that can be decoded from Jute.
 pub trait Decode<'a>: Sized {
-    /// Reads the record's fields from where the reader stands.
+    /// Decodes the record at the reader's current position.
     ///
     /// # Errors
-    /// When the bytes do not form the record; the reader's position is then unspecified.
+    /// Fails if the input is truncated or malformed. The reader's position is then unspecified.
     fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError>;
 }
 
-/// A nullable string that borrows from the frame where it can.
+/// A nullable string that borrows from the frame when possible.
 ///
-/// Bytes that are not UTF-8 become U+FFFD, as Java's reader makes them; such a string is the only kind that does not
-/// encode back to the bytes it came from. `PartialEq` compares null as different from empty.
+/// Invalid UTF-8 is replaced with U+FFFD, as in the Java implementation. This is the only case in
+/// which a string does not re-encode to its original bytes. Null and empty strings compare unequal.
 #[derive(Debug, Clone, PartialEq, Eq, Default, PartialOrd, Ord, Hash)]
 pub struct Ustring<'a>(pub Option<Cow<'a, str>>);
 
 impl<'a> Ustring<'a> {
-    /// The null string (length −1 on the wire).
+    /// Returns the null string, which is encoded with length -1.
     #[must_use]
     pub fn null() -> Self {
         Self(None)
     }
 
-    /// The text, or `None` for null.
+    /// Returns the string, or `None` if it is null.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
-    /// The text, with null read as empty.
+    /// Returns the string, or `""` if it is null.
     #[must_use]
     pub fn or_empty(&self) -> &str {
         self.0.as_deref().unwrap_or_default()
     }
 
-    /// The same string, free of the frame's lifetime.
+    /// Converts this into an owned string that no longer borrows from the frame.
     #[must_use]
     pub fn into_owned(self) -> Ustring<'static> {
         Ustring(self.0.map(|text| Cow::Owned(text.into_owned())))
@@ -73,7 +73,7 @@ impl From<String> for Ustring<'_> {
     }
 }
 
-/// Reads jute primitives from one frame.
+/// A cursor that reads Jute primitives from a frame.
 ///
 /// ```
 /// use bytes::Bytes;
@@ -90,13 +90,13 @@ impl From<String> for Ustring<'_> {
 pub struct Reader<'a> {
     frame: &'a Bytes,
     position: usize,
-    /// Where reading ends: the frame's end, or the end of a buffer that holds a record. Never beyond the frame.
+    /// The read limit: the end of the frame or of a nested record. Never exceeds `frame.len()`.
     end: usize,
     record: &'static str,
 }
 
 impl<'a> Reader<'a> {
-    /// Starts at the first byte of `frame`; `record` names what is read, for errors.
+    /// Creates a reader at the start of `frame`, using `record` as the record name in errors.
     #[must_use]
     pub fn new(frame: &'a Bytes, record: &'static str) -> Self {
         Self {
@@ -107,30 +107,32 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Names the record from here on, for errors. Returns the former name, to be set back by a nested record.
+    /// Sets the record name used in errors and returns the previous name.
+    ///
+    /// The decoder of a nested record should restore the previous name when it finishes.
     pub fn enter(&mut self, record: &'static str) -> &'static str {
         std::mem::replace(&mut self.record, record)
     }
 
-    /// Bytes not read yet.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.end - self.position
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes read so far.
     #[must_use]
     pub fn position(&self) -> usize {
         self.position
     }
 
-    /// The unread rest of the frame, sharing its memory.
+    /// Returns the unread bytes without copying or consuming them.
     #[must_use]
     pub fn rest(&self) -> Bytes {
         self.frame.slice(self.position..self.end)
     }
 
-    /// Steps over `expected` if that is what comes next.
+    /// Consumes `expected` and returns `true` if the unread input starts with it.
     pub(crate) fn skip_if(&mut self, expected: &[u8]) -> bool {
         let matches = self.frame[self.position..self.end].starts_with(expected);
         if matches {
@@ -139,22 +141,25 @@ impl<'a> Reader<'a> {
         matches
     }
 
-    /// Ends reading at `end`, which must lie in what is left. Returns where it ended before.
+    /// Limits reads to offset `end` and returns the previous limit.
+    ///
+    /// `end` must lie between the current position and the current limit.
     pub(crate) fn push_limit(&mut self, end: usize) -> usize {
         debug_assert!(
             (self.position..=self.end).contains(&end),
-            "a limit lies in what is left"
+            "new limit must lie within the unread input"
         );
         std::mem::replace(&mut self.end, end)
     }
 
-    /// Undoes [`push_limit`](Self::push_limit) and goes on behind the limited part, read to its end or not.
+    /// Undoes [`push_limit`](Self::push_limit) and moves to `position`, skipping any unread bytes
+    /// of the nested record.
     pub(crate) fn pop_limit(&mut self, previous_end: usize, position: usize) {
         self.end = previous_end;
         self.position = position;
     }
 
-    /// An error at the reader's position, for values that read well but mean nothing.
+    /// Creates an error at the current position for a field that decoded to an invalid value.
     #[must_use]
     pub fn bad_value(&self, field: &'static str, value: i64) -> DecodeError {
         self.error(field, DecodeErrorKind::BadValue(value))
@@ -180,7 +185,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
-        // A record is a handful of these: the way on is short, errors are made elsewhere.
+        // This is the hot path for most records, so the error is constructed out of line.
         match self.frame[self.position..self.end].first_chunk() {
             Some(bytes) => {
                 self.position += N;
@@ -200,7 +205,7 @@ impl<'a> Reader<'a> {
     /// Reads a four-byte integer.
     ///
     /// # Errors
-    /// When fewer than four bytes are left.
+    /// Fails if fewer than four bytes remain.
     #[inline]
     pub fn int(&mut self, field: &'static str) -> Result<i32, DecodeError> {
         Ok(i32::from_be_bytes(self.array(field)?))
@@ -209,21 +214,22 @@ impl<'a> Reader<'a> {
     /// Reads an eight-byte integer.
     ///
     /// # Errors
-    /// When fewer than eight bytes are left.
+    /// Fails if fewer than eight bytes remain.
     #[inline]
     pub fn long(&mut self, field: &'static str) -> Result<i64, DecodeError> {
         Ok(i64::from_be_bytes(self.array(field)?))
     }
 
-    /// Reads one byte as a boolean; any non-zero byte is true, as on Java's side.
+    /// Reads a one-byte boolean. As in Java, any nonzero value is `true`.
     ///
     /// # Errors
-    /// When no byte is left.
+    /// Fails if no bytes remain.
     pub fn boolean(&mut self, field: &'static str) -> Result<bool, DecodeError> {
         Ok(self.take(field, 1)?[0] != 0)
     }
 
-    /// The length of a buffer or string: `None` for null, otherwise known to be inside the frame.
+    /// Reads the length of a buffer or string and checks that it fits in the remaining input.
+    /// Returns `None` for null.
     fn length(&mut self, field: &'static str) -> Result<Option<usize>, DecodeError> {
         let start = self.position;
         let length = self.int(field)?;
@@ -248,10 +254,12 @@ impl<'a> Reader<'a> {
         Ok(Some(needed))
     }
 
-    /// Reads a buffer as a slice of the frame: no copy, and the frame lives as long as the slice.
+    /// Reads a buffer without copying it.
+    ///
+    /// The returned slice keeps the whole frame's memory alive.
     ///
     /// # Errors
-    /// When the length is negative and not −1, or goes beyond the frame.
+    /// Fails if the length is less than -1 or exceeds the remaining input.
     pub fn buffer(&mut self, field: &'static str) -> Result<Option<Bytes>, DecodeError> {
         let Some(length) = self.length(field)? else {
             return Ok(None);
@@ -261,26 +269,30 @@ impl<'a> Reader<'a> {
         Ok(Some(self.frame.slice(start..self.position)))
     }
 
-    /// Reads a string, borrowing from the frame unless its bytes are not UTF-8.
+    /// Reads a string, borrowing from the frame if it is valid UTF-8.
     ///
     /// # Errors
-    /// When the length is negative and not −1, or goes beyond the frame.
+    /// Fails if the length is less than -1 or exceeds the remaining input.
     pub fn ustring(&mut self, field: &'static str) -> Result<Ustring<'a>, DecodeError> {
         let Some(length) = self.length(field)? else {
             return Ok(Ustring(None));
         };
         let bytes = self.take(field, length)?;
-        // The strict check takes whole words of ASCII; the lossy one goes byte by byte, and is for what is not UTF-8.
+        // Try `from_utf8` first: it validates ASCII several bytes at a time, whereas
+        // `from_utf8_lossy` works byte by byte.
         Ok(Ustring(Some(match std::str::from_utf8(bytes) {
             Ok(text) => Cow::Borrowed(text),
             Err(_) => String::from_utf8_lossy(bytes),
         })))
     }
 
-    /// Reads a vector item by item. A negative count is null; Java's loops read −5 like −1.
+    /// Reads a vector, calling `item` to decode each element.
+    ///
+    /// As in Java, any negative count is treated as null.
     ///
     /// # Errors
-    /// The first error of an item. A count that the frame cannot hold fails at the item where the frame ends.
+    /// Returns the first error from `item`. If the count is too large for the frame, decoding fails
+    /// at the element where the input runs out.
     pub fn vector<T>(
         &mut self,
         field: &'static str,
@@ -289,8 +301,8 @@ impl<'a> Reader<'a> {
         let Ok(count) = usize::try_from(self.int(field)?) else {
             return Ok(None);
         };
-        // Every item of this protocol takes at least four bytes on the wire, and an item in memory may be larger than on
-        // the wire: reserve for what is there, in steps, never for what is announced.
+        // The declared count is untrusted, so cap the initial capacity by the remaining input. An
+        // element takes at least four bytes on the wire and may take more in memory.
         let mut items = Vec::with_capacity(count.min(self.remaining() / size_of::<T>().max(4)));
         for _ in 0..count {
             items.push(item(self)?);
@@ -314,7 +326,7 @@ pub fn put_bool(out: &mut BytesMut, value: bool) {
     out.put_u8(u8::from(value));
 }
 
-/// Appends a buffer, `None` as null. Of its length see [`put_count`].
+/// Appends a buffer, encoding `None` as null. See [`put_count`] for the length limit.
 pub fn put_buffer(out: &mut BytesMut, value: Option<&[u8]>) {
     match value {
         None => out.put_i32(-1),
@@ -325,12 +337,12 @@ pub fn put_buffer(out: &mut BytesMut, value: Option<&[u8]>) {
     }
 }
 
-/// Appends a string, `None` as null. Of its length see [`put_count`].
+/// Appends a string, encoding `None` as null. See [`put_count`] for the length limit.
 pub fn put_ustring(out: &mut BytesMut, value: Option<&str>) {
     put_buffer(out, value.map(str::as_bytes));
 }
 
-/// Appends a vector, `None` as null. Of its length see [`put_count`].
+/// Appends a vector, encoding `None` as null. See [`put_count`] for the length limit.
 pub fn put_vector<T>(
     out: &mut BytesMut,
     items: Option<&[T]>,
@@ -347,18 +359,20 @@ pub fn put_vector<T>(
     }
 }
 
-/// Appends a length or count. One that jute cannot express becomes the largest that it can: with as many bytes or items
-/// behind it the frame is longer than any can be, which is for whoever sends frames to refuse.
+/// Appends a length or count, saturating at `i32::MAX`.
+///
+/// A saturated count implies a frame that exceeds the maximum frame size. The caller is responsible
+/// for rejecting such a frame before sending it.
 pub fn put_count(out: &mut BytesMut, count: usize) {
     out.put_i32(i32::try_from(count).unwrap_or(i32::MAX));
 }
 
-/// How one field type is read and written: what `record!` strings together.
+/// A type that can be used as a field in `record!`.
 pub(crate) trait Field<'a>: Sized {
     fn read(reader: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError>;
     fn write(&self, out: &mut BytesMut);
 
-    /// Reads a vector of these. A type with one vector that almost everybody sends may know it by its bytes.
+    /// Reads a vector of this type. Implementations may add a fast path for a common value.
     fn read_vector(
         reader: &mut Reader<'a>,
         field: &'static str,
@@ -366,7 +380,7 @@ pub(crate) trait Field<'a>: Sized {
         reader.vector(field, |reader| Self::read(reader, field))
     }
 
-    /// Writes a vector of these, `None` as null.
+    /// Writes a vector of this type, encoding `None` as null.
     fn write_vector(items: Option<&[Self]>, out: &mut BytesMut) {
         put_vector(out, items, |out, item| item.write(out));
     }
@@ -401,7 +415,8 @@ impl<'a> Field<'a> for bool {
     }
 }
 
-/// A boolean that older peers leave out: absent when the frame ends before it, and not written when absent.
+/// An optional trailing boolean that older peers omit. It decodes as `None` at the end of the
+/// frame, and `None` encodes as zero bytes.
 impl<'a> Field<'a> for Option<bool> {
     fn read(reader: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
         if reader.remaining() == 0 {
@@ -444,7 +459,7 @@ impl<'a, T: Field<'a>> Field<'a> for Option<Vec<T>> {
     }
 }
 
-/// Lets a record stand as a field of another.
+/// Implements `Field` for a record so that it can be nested in other records.
 macro_rules! record_is_field {
     ($name:ty) => {
         impl<'a> $crate::jute::Field<'a> for $name {
@@ -461,7 +476,7 @@ macro_rules! record_is_field {
     };
 }
 
-/// Defines a record once: the struct, its decoder and its encoder come from the same field list, so they cannot differ.
+/// Generates a record's struct, decoder and encoder from one field list, keeping them in sync.
 macro_rules! record {
     ($(#[$meta:meta])* pub struct $name:ident<'a> { $($(#[$fmeta:meta])* pub $field:ident: $type:ty,)* }) => {
         $(#[$meta])*

@@ -1,5 +1,6 @@
-//! The wire format of Apache ZooKeeper 3.8 and 3.9, for programs that read or write its bytes. To talk to a server, use
-//! the crate `zk-client`.
+//! Encoders and decoders for the wire and disk formats of Apache ZooKeeper 3.8 and 3.9.
+//!
+//! To connect to a server, use the `zk-client` crate instead.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -12,30 +13,28 @@
 //! ConnectRequest { timeout: 10_000, ..Default::default() }.encode(&mut wire);
 //! end_frame(&mut wire, mark);
 //!
-//! let frame = FrameDecoder::new(1024).decode(&mut wire)?.expect("the frame is whole");
+//! let frame = FrameDecoder::new(1024).decode(&mut wire)?.expect("frame is complete");
 //! let request = ConnectRequest::decode(&mut Reader::new(&frame, "ConnectRequest"))?;
 //! assert_eq!(request.timeout, 10_000);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Where to find what
+//! # Overview
 //!
-//! | you want to | see |
-//! |---|---|
-//! | cut a byte stream into frames, or build frames | [`frame`] |
-//! | decode or encode what a client and a server send each other | [`session`]; [`session::Request`] has every request |
-//! | decode or encode transaction logs and snapshots | [`txn`]; [`txn::decode_txn`] reads a log entry |
-//! | check a path, or join and split paths | [`ZPath`], [`ZPathBuf`], [`zpath!`] |
-//! | read a node's metadata | [`Stat`]; in a snapshot [`StatPersisted`] |
-//! | build an access control list | [`Acl`], [`Id`], [`Perms`] |
-//! | decode or encode what the members of an ensemble send each other | [`quorum`] |
-//! | read or write the nodes of a quota | [`quota`] |
-//! | read the configuration file of a server or a client | [`properties`] |
-//! | name an operation or an error | [`OpCode`], [`ErrorCode`] |
+//! * [`frame`] splits a byte stream into length-prefixed frames and builds new ones.
+//! * [`session`] defines the client protocol; [`session::Request`] covers every request type.
+//! * [`txn`] defines transaction log and snapshot records; [`txn::decode_txn`] decodes a log entry.
+//! * [`quorum`] defines the leader election and ZAB messages exchanged within an ensemble.
+//! * [`ZPath`], [`ZPathBuf`] and [`zpath!`] validate, join and split node paths.
+//! * [`Stat`] holds a node's metadata; [`StatPersisted`] is the form stored in snapshots.
+//! * [`Acl`], [`Id`] and [`Perms`] describe access control lists (ACLs).
+//! * [`quota`] parses and formats the data of quota nodes.
+//! * [`properties`] parses server and client configuration files.
+//! * [`OpCode`] and [`ErrorCode`] identify operations and errors.
 //!
-//! Decoding copies no node data: strings borrow from the frame, and buffers share its memory. Codes that this crate does
-//! not know are kept, not refused. No bytes cause a panic, or an allocation larger than the frame. The crate does no I/O
-//! and reads no clock.
+//! Decoding never copies node data: strings borrow from the frame, and buffers share its memory.
+//! Unknown codes are preserved rather than rejected. No input can cause a panic or an allocation
+//! larger than the frame. The crate performs no I/O and never reads a clock.
 
 pub mod acl;
 pub mod code;

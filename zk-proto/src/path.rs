@@ -1,12 +1,16 @@
-//! Node paths that are checked once: a function that takes a [`ZPath`] need not check it again.
+//! Validated node paths.
 //!
-//! [`ZPath`] borrows and is `Copy`; [`ZPathBuf`] owns; [`zpath!`](crate::zpath) checks a literal when it is compiled. The
-//! rules are ZooKeeper's own (`PathUtils.validatePath`): no server refuses the form of a path that was accepted here.
+//! Paths are validated on construction, so a function that takes a [`ZPath`] does not need to check
+//! it again. [`ZPath`] is borrowed and `Copy`, [`ZPathBuf`] is owned, and [`zpath!`](crate::zpath)
+//! validates a literal at compile time.
+//!
+//! The rules match ZooKeeper's `PathUtils.validatePath`, so no server rejects a path accepted here
+//! as malformed.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// Why a path is refused.
+/// The reason a path is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PathErrorKind {
@@ -16,22 +20,25 @@ pub enum PathErrorKind {
     Relative,
     /// The path ends with `/` and is not the root.
     TrailingSlash,
-    /// Two slashes in a row.
+    /// The path contains two consecutive slashes.
     EmptyComponent,
     /// A component is `.` or `..`.
     DotComponent,
-    /// A character ZooKeeper does not take: control, surrogate, private use, or specials.
+    /// The path contains a character that ZooKeeper forbids.
+    ///
+    /// These are control characters, UTF-16 surrogates (any character above U+FFFF), private use
+    /// characters and the Specials block.
     BadCharacter,
 }
 
-/// A text that is no valid path, and where it stops being one.
+/// An error returned when a string is not a valid ZooKeeper path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathError {
-    /// The refused text.
+    /// The rejected string.
     pub path: String,
-    /// Byte offset of what is wrong.
+    /// The byte offset of the first violation.
     pub offset: usize,
-    /// What is wrong.
+    /// The reason the path is invalid.
     pub kind: PathErrorKind,
 }
 
@@ -51,10 +58,10 @@ impl fmt::Display for PathError {
 
 impl std::error::Error for PathError {}
 
-/// Checks a path by ZooKeeper's rules; returns the byte offset and kind of the first fault.
+/// Validates a path against ZooKeeper's rules.
 ///
 /// # Errors
-/// The first fault found, from the left.
+/// Returns the byte offset and kind of the leftmost violation.
 pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
     let bytes = path.as_bytes();
     if bytes.is_empty() {
@@ -74,7 +81,7 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
             }
         }
         let byte = bytes[pos];
-        // Most of any path: a printable ASCII character that is no slash.
+        // Fast path for the common case: a printable ASCII character that sorts after the slash.
         if byte > b'/' && byte < 0x7f {
             pos += 1;
             continue;
@@ -102,15 +109,16 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
     Ok(())
 }
 
-/// How many of the eight bytes, from the first on, are printable ASCII and no slash. They are looked at together, because paths
-/// are checked often and are mostly that.
+/// Counts the leading bytes of `chunk` that are printable ASCII other than `/`.
+///
+/// Path validation is hot and most paths are plain ASCII, so all eight bytes are tested at once.
 const fn count_plain_ascii(chunk: [u8; 8]) -> usize {
     const fn splat(byte: u8) -> u64 {
         u64::from_le_bytes([byte; 8])
     }
     let chunk = u64::from_le_bytes(chunk);
-    // A byte's highest bit tells whether the sum reaches 0x80. Only bytes from 0x80 on, which are not ordinary themselves, carry
-    // over into those behind them.
+    // Each test leaves its result in the high bit of every byte. Only bytes >= 0x80 can carry into
+    // the next byte, which is harmless because the count stops at them anyway.
     let control = !chunk.wrapping_add(splat(0x80 - b' '));
     let delete = chunk.wrapping_add(splat(0x80 - 0x7f));
     let slash = !(chunk ^ splat(b'/')).wrapping_add(splat(0x7f));
@@ -127,9 +135,14 @@ const fn check_component(bytes: &[u8], start: usize, end: usize) -> Result<(), P
     }
 }
 
-/// Whether the character starting at `pos` is in a refused range. Works on UTF-8 bytes so that it can run at compile time:
-/// U+0000..=U+001F, U+007F..=U+009F, U+D800..=U+F8FF (only U+E000.. can occur in UTF-8), U+FFF0..=U+FFFF, and everything
-/// above U+FFFF, which Java sees as surrogates.
+/// Returns `true` if ZooKeeper forbids the character starting at `pos`.
+///
+/// Operates on UTF-8 bytes so that it can run at compile time. The forbidden ranges are:
+///
+/// * U+0000..=U+001F and U+007F..=U+009F
+/// * U+D800..=U+F8FF, of which only U+E000 and above can occur in UTF-8
+/// * U+FFF0..=U+FFFF
+/// * everything above U+FFFF, which Java represents as surrogate pairs
 const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
     match bytes[pos] {
         0x00..=0x1f | 0x7f => true,
@@ -141,12 +154,12 @@ const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
     }
 }
 
-/// A valid absolute path that borrows its text.
+/// A borrowed, validated absolute node path.
 ///
 /// ```
 /// use zk_proto::{ZPath, zpath};
 ///
-/// const LOCKS: ZPath<'static> = zpath!("/app/locks"); // checked by the compiler
+/// const LOCKS: ZPath<'static> = zpath!("/app/locks"); // validated at compile time
 /// assert_eq!(LOCKS.join("a")?.as_str(), "/app/locks/a");
 /// assert!(ZPath::new("/app//locks").is_err());
 /// # Ok::<(), zk_proto::PathError>(())
@@ -155,7 +168,7 @@ const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
 #[doc(alias("ZKPaths", "PathUtils"))]
 pub struct ZPath<'a>(&'a str);
 
-/// Makes a [`ZPath`] of a literal; a malformed one does not compile.
+/// Creates a [`ZPath`] from a string literal, failing to compile if the path is invalid.
 #[macro_export]
 macro_rules! zpath {
     ($path:literal) => {{
@@ -165,13 +178,13 @@ macro_rules! zpath {
 }
 
 impl<'a> ZPath<'a> {
-    /// The root, `/`.
+    /// The root path, `/`.
     pub const ROOT: ZPath<'static> = ZPath("/");
 
-    /// Checks `path`.
+    /// Validates `path` and wraps it.
     ///
     /// # Errors
-    /// When ZooKeeper would refuse the path for its form.
+    /// Fails if `path` is not a valid ZooKeeper path.
     pub fn new(path: &'a str) -> Result<Self, PathError> {
         match check_path(path) {
             Ok(()) => Ok(Self(path)),
@@ -183,10 +196,10 @@ impl<'a> ZPath<'a> {
         }
     }
 
-    /// Checks a literal in a constant; use [`zpath!`](crate::zpath).
+    /// Validates a literal in a const context. Use [`zpath!`](crate::zpath) instead.
     ///
     /// # Panics
-    /// When the path is malformed: at compile time, if called in a constant.
+    /// Panics if the path is invalid. In a const context, this is a compile error.
     #[doc(hidden)]
     #[must_use]
     pub const fn literal(path: &'a str) -> Self {
@@ -194,26 +207,26 @@ impl<'a> ZPath<'a> {
         Self(path)
     }
 
-    /// The text.
+    /// Returns the path as a string slice.
     #[must_use]
     pub const fn as_str(self) -> &'a str {
         self.0
     }
 
-    /// Whether this is `/`.
+    /// Returns `true` if this is the root path, `/`.
     #[must_use]
     pub const fn is_root(self) -> bool {
         self.0.len() == 1
     }
 
-    /// The path without its last component; `None` for the root.
+    /// Returns the path without its last component, or `None` for the root.
     #[must_use]
     pub fn parent(self) -> Option<Self> {
         let (head, _) = self.split()?;
         Some(head)
     }
 
-    /// The last component; `None` for the root.
+    /// Returns the last component, or `None` for the root.
     #[must_use]
     #[doc(alias = "getNodeFromPath")]
     pub fn name(self) -> Option<&'a str> {
@@ -229,22 +242,24 @@ impl<'a> ZPath<'a> {
         Some((Self(if head.is_empty() { "/" } else { head }), name))
     }
 
-    /// The components from the root down.
+    /// Returns an iterator over the components, starting at the root.
     pub fn components(self) -> impl Iterator<Item = &'a str> {
         self.0.split('/').filter(|part| !part.is_empty())
     }
 
-    /// This path with `relative` appended: one component or several, without a leading slash.
+    /// Returns this path with `relative` appended.
+    ///
+    /// `relative` consists of one or more components and must not start with a slash.
     ///
     /// # Errors
-    /// When the result is not a valid path.
+    /// Fails if the result is not a valid path.
     #[doc(alias = "makePath")]
     pub fn join(self, relative: &str) -> Result<ZPathBuf, PathError> {
         let prefix = if self.is_root() { "" } else { self.0 };
         ZPathBuf::new([prefix, "/", relative].concat())
     }
 
-    /// Whether `ancestor` is this path or lies above it.
+    /// Returns `true` if this path is `ancestor` or one of its descendants.
     #[must_use]
     pub fn starts_with(self, ancestor: ZPath<'_>) -> bool {
         ancestor.is_root()
@@ -254,7 +269,7 @@ impl<'a> ZPath<'a> {
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// This path as the server knows it, seen by a client that lives under `chroot`.
+    /// Converts a client path to a server path by prepending `chroot`.
     #[must_use]
     pub fn prepend_chroot(self, chroot: ZPath<'_>) -> ZPathBuf {
         match (chroot.is_root(), self.is_root()) {
@@ -264,7 +279,9 @@ impl<'a> ZPath<'a> {
         }
     }
 
-    /// This path of the server as a client under `chroot` knows it; `None` when it lies outside.
+    /// Converts a server path to a client path by removing the `chroot` prefix.
+    ///
+    /// Returns `None` if the path is outside `chroot`.
     #[must_use]
     pub fn strip_chroot(self, chroot: ZPath<'_>) -> Option<Self> {
         if chroot.is_root() {
@@ -277,7 +294,7 @@ impl<'a> ZPath<'a> {
         }
     }
 
-    /// An owned copy.
+    /// Copies the path into a [`ZPathBuf`].
     #[must_use]
     pub fn to_owned(self) -> ZPathBuf {
         ZPathBuf(self.0.to_owned())
@@ -322,15 +339,15 @@ impl<'a> From<&'a ZPathBuf> for ZPath<'a> {
     }
 }
 
-/// A valid absolute path that owns its text.
+/// An owned, validated absolute node path.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ZPathBuf(String);
 
 impl ZPathBuf {
-    /// Checks `path`.
+    /// Validates `path` and takes ownership of it.
     ///
     /// # Errors
-    /// When ZooKeeper would refuse the path for its form.
+    /// Fails if `path` is not a valid ZooKeeper path.
     pub fn new(path: impl Into<String>) -> Result<Self, PathError> {
         let path = path.into();
         match check_path(&path) {
@@ -339,40 +356,40 @@ impl ZPathBuf {
         }
     }
 
-    /// Borrows it.
+    /// Borrows the path as a [`ZPath`].
     #[must_use]
     pub fn as_path(&self) -> ZPath<'_> {
         ZPath(&self.0)
     }
 
-    /// The text.
+    /// Returns the path as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The text, owned.
+    /// Converts the path into a `String`.
     #[must_use]
     pub fn into_string(self) -> String {
         self.0
     }
 
-    /// See [`ZPath::parent`].
+    /// Returns the path without its last component, or `None` for the root.
     #[must_use]
     pub fn parent(&self) -> Option<ZPath<'_>> {
         self.as_path().parent()
     }
 
-    /// See [`ZPath::name`].
+    /// Returns the last component, or `None` for the root.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.as_path().name()
     }
 
-    /// See [`ZPath::join`].
+    /// Returns this path with `relative` appended. See [`ZPath::join`].
     ///
     /// # Errors
-    /// When the result is not a valid path.
+    /// Fails if the result is not a valid path.
     pub fn join(&self, relative: &str) -> Result<Self, PathError> {
         self.as_path().join(relative)
     }
@@ -419,7 +436,7 @@ impl From<ZPathBuf> for Cow<'_, str> {
 mod tests {
     use super::*;
 
-    /// ZooKeeper's rules, written the slow and plain way.
+    /// A straightforward reference implementation of ZooKeeper's path rules.
     fn is_valid_reference(path: &str) -> bool {
         path == "/"
             || (path.starts_with('/')
@@ -442,7 +459,7 @@ mod tests {
         }
     }
 
-    /// Long runs of ordinary characters are passed over together.
+    /// Covers every position within the eight-byte chunks scanned by `count_plain_ascii`.
     #[test]
     fn check_path_matches_reference_at_every_offset() {
         for character in ('\0'..='\u{a0}').chain(['\u{d7ff}', '\u{e000}', '\u{ffff}', '\u{10000}'])

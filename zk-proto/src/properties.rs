@@ -1,33 +1,35 @@
-//! Java's properties syntax: comments (`#`, `!`), continuation (`\` at the end of a line), separators (`=`, `:`, blanks) and
-//! escapes (`\t`, `\n`, `\r`, `\f`, `\uXXXX`, and `\` before anything else). Knows no key.
+//! A parser for the Java properties format used by ZooKeeper configuration files.
 //!
-//! The configuration files of ZooKeeper's servers and clients are written like this.
+//! It supports comments (`#`, `!`), line continuations (a trailing `\`), separators (`=`, `:`,
+//! whitespace) and escapes (`\t`, `\n`, `\r`, `\f`, `\uXXXX`, and `\` before any other character).
+//! It does not interpret keys or values.
 //!
 //! ```
 //! use zk_proto::properties::parse;
 //!
-//! let lines = parse("# the ensemble\ntickTime = 2000\nserver.1=zk1:2888:3888")?;
-//! assert_eq!((lines[1].line, &*lines[1].key, &*lines[1].value), (3, "server.1", "zk1:2888:3888"));
+//! let properties = parse("# the ensemble\ntickTime = 2000\nserver.1=zk1:2888:3888")?;
+//! let server = &properties[1];
+//! assert_eq!((server.line, &*server.key, &*server.value), (3, "server.1", "zk1:2888:3888"));
 //! # Ok::<(), zk_proto::properties::MalformedEscape>(())
 //! ```
 
 use std::fmt;
 
-/// One key and its value, with the line it began on.
+/// A key-value pair and its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Property {
-    /// Counted from 1.
+    /// The 1-based number of the line on which the property starts.
     pub line: usize,
-    /// Unescaped.
+    /// The unescaped key.
     pub key: String,
-    /// Unescaped; blanks in front are not part of it, blanks behind are.
+    /// The unescaped value. Leading whitespace is trimmed; trailing whitespace is preserved.
     pub value: String,
 }
 
-/// A `\u` that is not followed by four hexadecimal digits.
+/// An error returned when `\u` is not followed by four hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MalformedEscape {
-    /// Counted from 1.
+    /// The 1-based number of the line on which the affected property starts.
     pub line: usize,
 }
 
@@ -43,10 +45,12 @@ impl fmt::Display for MalformedEscape {
 
 impl std::error::Error for MalformedEscape {}
 
-/// Reads a whole file, in the order of its lines. A key may occur twice: Java takes the last.
+/// Parses a properties file and returns its entries in order.
+///
+/// Duplicate keys are all returned. Java uses the last occurrence.
 ///
 /// # Errors
-/// When an escape is malformed; nothing else is.
+/// Fails only if a `\u` escape is malformed.
 pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
     let mut properties = Vec::new();
     let mut lines = text
@@ -79,7 +83,7 @@ pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
 
 const WHITESPACE: [char; 3] = [' ', '\t', '\x0c'];
 
-/// Whether a line ends in an odd number of backslashes.
+/// Returns `true` if the line ends in an odd number of backslashes.
 fn ends_in_continuation(line: &str) -> bool {
     line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
@@ -102,7 +106,8 @@ fn split_key_value(logical_line: &str) -> (&str, &str) {
 
 fn unescape(text: &str, line: usize) -> Result<String, MalformedEscape> {
     let mut out = String::with_capacity(text.len());
-    // UTF-16 units of a run of \u escapes: a pair of them may be one character.
+    // Consecutive \u escapes are buffered as UTF-16 code units because two of them may form a
+    // surrogate pair.
     let mut units = Vec::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {

@@ -1,7 +1,8 @@
-//! Quotas: the nodes that hold the limits and the usage of a path, and what stands in them.
+//! Paths and data format of quota nodes.
 //!
-//! For a path `/a`, the node `/zookeeper/quota/a/zookeeper_limits` has the limits, which administrators write, and
-//! `/zookeeper/quota/a/zookeeper_stats` has the usage, which servers keep. Both are ordinary nodes that hold text.
+//! The quota for `/a` is stored in two ordinary nodes that contain text. Administrators write the
+//! limits to `/zookeeper/quota/a/zookeeper_limits`, and servers track usage in
+//! `/zookeeper/quota/a/zookeeper_stats`.
 //!
 //! ```
 //! use zk_proto::quota::{LIMITS_NODE, StatsTrack, quota_node_path};
@@ -14,45 +15,51 @@
 
 use std::fmt;
 
-/// Above all quota nodes.
+/// The root of the quota subtree.
 pub const QUOTA_ROOT: &str = "/zookeeper/quota";
-/// The last component of a node that holds limits.
+/// The name of the node that stores a quota's limits.
 pub const LIMITS_NODE: &str = "zookeeper_limits";
-/// The last component of a node that holds usage.
+/// The name of the node that stores a quota's current usage.
 pub const STATS_NODE: &str = "zookeeper_stats";
 
-/// The node that holds the limits or the usage of `target`, which is a path and not the root.
+/// Returns the path of the limits or stats node for `target`.
+///
+/// `name` is [`LIMITS_NODE`] or [`STATS_NODE`]. `target` must be a valid path other than the root.
 #[must_use]
 pub fn quota_node_path(target: &str, name: &str) -> String {
     format!("{QUOTA_ROOT}{target}/{name}")
 }
 
-/// The path a quota node speaks of and which of the two nodes it is, if `path` is one.
+/// Splits the path of a limits or stats node into the quota's target path and the node name.
+///
+/// Returns `None` for any other path.
 #[must_use]
 pub fn parse_quota_node_path(path: &str) -> Option<(&str, &str)> {
     let (target, name) = path.strip_prefix(QUOTA_ROOT)?.rsplit_once('/')?;
     (!target.is_empty() && matches!(name, LIMITS_NODE | STATS_NODE)).then_some((target, name))
 }
 
-/// The longest text that is read: four numbers with their names take a quarter of it. Clients write these texts, and each
-/// change below the path reads them.
+/// The maximum size of quota data that is parsed; valid data needs about a quarter of this.
+///
+/// Clients control the data and every write under the quota's path parses it, so the cost must be
+/// bounded.
 const MAX_TEXT_BYTES: usize = 512;
 
-/// Numbers of a limits or stats node; -1 stands for none.
+/// The values stored in a limits or stats node, where -1 means unset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatsTrack {
-    /// Nodes.
+    /// The node count: a soft limit in a limits node, or the current usage in a stats node.
     pub count: i64,
-    /// Bytes of data.
+    /// The data size in bytes: a soft limit in a limits node, or the current usage in a stats node.
     pub bytes: i64,
-    /// Nodes, enforced.
+    /// The hard limit on the node count.
     pub count_hard: i64,
-    /// Bytes of data, enforced.
+    /// The hard limit on the data size in bytes.
     pub bytes_hard: i64,
 }
 
 impl StatsTrack {
-    /// Without any number.
+    /// A value with every field unset.
     pub const NONE: Self = Self {
         count: -1,
         bytes: -1,
@@ -60,8 +67,10 @@ impl StatsTrack {
         bytes_hard: -1,
     };
 
-    /// Reads the text; what is missing or no number is -1, and so is all of one that is too long to be meant. Separators are
-    /// runs of `,` and `;`.
+    /// Parses the data of a limits or stats node.
+    ///
+    /// Entries are separated by one or more `,` or `;` characters. Missing and non-numeric values
+    /// become -1. Input longer than 512 bytes yields [`NONE`](Self::NONE).
     #[must_use]
     pub fn parse(text: &[u8]) -> Self {
         let mut track = Self::NONE;
@@ -86,14 +95,16 @@ impl StatsTrack {
         track
     }
 
-    /// Usage as text.
+    /// Formats the data of a stats node.
     #[must_use]
     pub fn format_usage(count: i64, bytes: i64) -> String {
         format!("count={count},bytes={bytes}")
     }
 }
 
-/// Limits, in the form that servers before 3.7 understand, too: they read no further than the second `=`.
+/// Formats the data of a limits node.
+///
+/// The output is compatible with servers before 3.7, which ignore everything after the extra `=`.
 impl fmt::Display for StatsTrack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

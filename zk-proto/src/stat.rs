@@ -1,59 +1,60 @@
-//! A node's metadata: as clients see it, and as snapshots store it.
+//! Node metadata, in its client-visible and persisted forms.
 
 use crate::ids::{SessionId, Zxid};
 use crate::jute::record;
 
 record! {
-    /// A node's metadata as clients see it (68 bytes on the wire).
+    /// A node's metadata as returned to clients (68 bytes on the wire).
     #[derive(Copy, Hash)]
     #[doc(alias = "ZnodeStat")]
     pub struct Stat {
-        /// The transaction that created the node.
+        /// The zxid of the transaction that created the node.
         pub czxid: Zxid,
-        /// The transaction that last set its data.
+        /// The zxid of the transaction that last modified the node's data.
         pub mzxid: Zxid,
-        /// When it was created, in milliseconds since the Unix epoch by the leader's clock.
+        /// The creation time in milliseconds since the Unix epoch, from the leader's clock.
         pub ctime: i64,
-        /// When its data was last set, likewise.
+        /// The time of the last data change in milliseconds since the Unix epoch, from the leader's
+        /// clock.
         pub mtime: i64,
-        /// How often its data was set; wraps.
+        /// The number of changes to the node's data. Wraps on overflow.
         pub version: i32,
-        /// How often its list of children changed: creations plus deletions; wraps.
+        /// The number of child creations and deletions. Wraps on overflow.
         pub cversion: i32,
-        /// How often its ACL was set; wraps.
+        /// The number of changes to the node's ACL. Wraps on overflow.
         pub aversion: i32,
-        /// The session that owns it if it is ephemeral, else 0. Containers and TTL nodes show 0.
+        /// The owning session of an ephemeral node; 0 for persistent, container and TTL nodes.
         pub ephemeral_owner: SessionId,
-        /// Length of its data in bytes; null counts as 0.
+        /// The length of the node's data in bytes; 0 if the data is null.
         pub data_length: i32,
-        /// Number of its direct children.
+        /// The number of direct children.
         pub num_children: i32,
-        /// The transaction that last created or deleted a child.
+        /// The zxid of the transaction that last created or deleted a child.
         pub pzxid: Zxid,
     }
 }
 
 record! {
-    /// A node's metadata as a snapshot stores it (60 bytes).
+    /// A node's metadata as stored in a snapshot (60 bytes).
     #[derive(Copy, Hash)]
     pub struct StatPersisted {
-        /// The transaction that created the node.
+        /// The zxid of the transaction that created the node.
         pub czxid: Zxid,
-        /// The transaction that last set its data.
+        /// The zxid of the transaction that last modified the node's data.
         pub mzxid: Zxid,
-        /// Creation time, milliseconds since the Unix epoch.
+        /// The creation time in milliseconds since the Unix epoch.
         pub ctime: i64,
-        /// Time of the last data change, likewise.
+        /// The time of the last data change in milliseconds since the Unix epoch.
         pub mtime: i64,
-        /// Data version.
+        /// The data version.
         pub version: i32,
-        /// Number of child *creations*; what clients see is twice this less the number of children.
+        /// The number of child creations. Clients see `2 * cversion - num_children` instead.
         pub cversion: i32,
-        /// ACL version.
+        /// The ACL version.
         pub aversion: i32,
-        /// The stored owner: see [`EphemeralOwner`](crate::create_mode::EphemeralOwner).
+        /// The encoded [`EphemeralOwner`](crate::create_mode::EphemeralOwner).
         pub ephemeral_owner: i64,
-        /// The transaction that last created or deleted a child.
+        /// The zxid of the transaction that last created or deleted a child.
         pub pzxid: Zxid,
     }
 }

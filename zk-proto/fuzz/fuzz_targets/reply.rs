@@ -1,8 +1,8 @@
-//! Fuzzes the entry point `reply`; see `tests/support/entry_points.rs`.
+//! Fuzz target for the `reply` entry point in `tests/support/entry_points.rs`.
 #![no_main]
 
 #[path = "../../tests/support/entry_points.rs"]
-#[allow(dead_code, reason = "each target uses one of the entry points")]
+#[allow(dead_code, reason = "each fuzz target uses only one entry point")]
 mod entry_points;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| entry_points::reply(data));

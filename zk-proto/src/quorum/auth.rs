@@ -1,20 +1,20 @@
-//! `AuthPacket`: a step of SASL between two members.
+//! SASL authentication between ensemble members.
 
 use bytes::Bytes;
 
 use crate::jute::record;
 
-/// What each [`AuthPacket`] begins with.
+/// The magic number at the start of every [`AuthPacket`].
 pub const AUTH_MAGIC: i64 = 0x5f24_3501_3501_edcc;
 
 record! {
-    /// A step of SASL between two members.
+    /// One step of the SASL exchange between two ensemble members.
     pub struct AuthPacket {
-        /// [`AUTH_MAGIC`].
+        /// Always [`AUTH_MAGIC`].
         pub magic: i64,
-        /// 0 while it goes on, 1 when it has succeeded, -1 when it has failed.
+        /// The state of the exchange: 0 for in progress, 1 for success, -1 for failure.
         pub status: i32,
-        /// What the mechanism says.
+        /// The SASL token.
         pub token: Option<Bytes>,
     }
 }

@@ -1,4 +1,4 @@
-//! The election port: who dials says who it is, and then both sides tell each other their votes.
+//! Election port messages: the initial handshake and vote notifications.
 
 use std::fmt;
 
@@ -8,18 +8,17 @@ use crate::error::{DecodeError, DecodeErrorKind};
 use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Field, Reader};
 
-/// The longest frame that Apache ZooKeeper accepts on this port, in bytes.
+/// The maximum frame size that Apache ZooKeeper accepts on the election port.
 pub const MAX_NOTIFICATION_BYTES: usize = 512 << 10;
 
-/// The longest list of addresses in a greeting, in bytes.
 const MAX_ADDRESS_LIST_BYTES: usize = 2048;
 
-/// The number of a member, as in its file `myid`.
+/// A server id (sid), as stored in the server's `myid` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ServerId(pub i64);
 
 impl ServerId {
-    /// Nobody: what those say who have no vote.
+    /// The placeholder that non-voting members send in place of a candidate's id.
     pub const NONE: Self = Self(i64::MIN);
 }
 
@@ -31,13 +30,13 @@ impl fmt::Display for ServerId {
 
 newtype_field!(ServerId, i64);
 
-/// How a greeting is written.
+/// The format version of an [`InitialMessage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ProtocolVersion {
-    /// One address: what every release since 3.5 understands.
+    /// A single address. Supported by every release since 3.5.
     #[default]
     V1,
-    /// Several addresses with bars between them; only where all members have `multiAddress.enabled`.
+    /// Multiple addresses separated by `|`. Requires `multiAddress.enabled` on all members.
     V2,
 }
 
@@ -50,39 +49,47 @@ impl ProtocolVersion {
     }
 }
 
-/// The first thing that whoever dials says.
+/// The message with which a peer identifies itself after opening an election connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMessage {
-    /// How it is written.
+    /// The format version.
     pub version: ProtocolVersion,
-    /// Who dials.
+    /// The sender's server id.
     pub sid: ServerId,
-    /// Where it can be dialled back: `host:port`. Empty from releases before 3.5.
+    /// The sender's election addresses, as `host:port`. Empty for releases before 3.5.
     pub addresses: Vec<String>,
 }
 
 impl InitialMessage {
-    /// Appends it to `out`.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.addresses.is_empty() {
-            // As releases before 3.5 do.
+            // Use the pre-3.5 format, which contains only the sid.
             out.put_i64(self.sid.0);
             return;
         }
         out.put_i64(self.version.wire_value());
         out.put_i64(self.sid.0);
         let addresses = self.addresses.join("|");
-        out.put_u32(addresses.len().try_into().expect("addresses are short"));
+        out.put_u32(
+            addresses
+                .len()
+                .try_into()
+                .expect("address list length fits in a u32"),
+        );
         out.put_slice(addresses.as_bytes());
     }
 
-    /// Takes a greeting off the front of `buffer`; `None` when it has not arrived whole.
+    /// Removes an initial message from the front of `buffer` and returns it.
+    ///
+    /// Returns `None` if the message is still incomplete.
     ///
     /// # Errors
-    /// When it is none, or its addresses are longer than 2048 bytes.
+    /// Fails if the protocol version is unknown, or if the address list is empty, longer than 2048
+    /// bytes or not valid UTF-8.
     pub fn decode(buffer: &mut BytesMut) -> Result<Option<Self>, DecodeError> {
         let error = |field, offset, value| DecodeError {
-            record: "Greeting",
+            record: "InitialMessage",
             field,
             offset,
             kind: DecodeErrorKind::BadValue(value),
@@ -99,7 +106,7 @@ impl InitialMessage {
             if first < 0 {
                 return Err(error("version", 0, first));
             }
-            // Releases before 3.5 say who they are, and nothing else.
+            // Releases before 3.5 send only their sid.
             buffer.advance(8);
             return Ok(Some(Self {
                 version: ProtocolVersion::V1,
@@ -130,17 +137,17 @@ impl InitialMessage {
     }
 }
 
-/// What a member is doing.
+/// The role of an ensemble member, as reported in election notifications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum PeerState {
-    /// It looks for a leader.
+    /// The member has no leader and is running leader election (LOOKING).
     #[default]
     Looking,
-    /// It follows one.
+    /// The member is a follower (FOLLOWING).
     Following,
-    /// It leads.
+    /// The member is the leader (LEADING).
     Leading,
-    /// It follows one, and has no vote.
+    /// The member is an observer, which follows the leader without voting (OBSERVING).
     Observing,
 }
 
@@ -153,35 +160,36 @@ impl PeerState {
     ];
 }
 
-/// Whom a member wants to lead, or knows to lead, and why that one.
+/// A vote for a proposed or established leader, with the values used to rank candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Vote {
-    /// The leader.
+    /// The candidate's server id.
     pub leader: ServerId,
-    /// The last transaction in the leader's log.
+    /// The zxid of the last transaction in the candidate's log.
     pub zxid: Zxid,
-    /// The leader's epoch.
+    /// The candidate's epoch.
     pub peer_epoch: i64,
 }
 
-/// A vote, with the round in which it was given.
+/// An election message that carries the sender's current vote.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Notification {
-    /// What the sender is doing.
+    /// The sender's state.
     pub state: PeerState,
-    /// Its vote.
+    /// The sender's vote.
     pub vote: Vote,
-    /// The round of the election.
+    /// The election round (`electionEpoch` in Apache ZooKeeper).
     pub round: i64,
-    /// The members as the sender knows them, in the text form of `zoo.cfg.dynamic`; `None` from releases before 3.5.
+    /// The sender's ensemble configuration, in `zoo.cfg.dynamic` format; `None` for releases before
+    /// 3.5.
     pub config: Option<Bytes>,
 }
 
 impl Notification {
-    /// The number of the form with a configuration.
+    /// The first format version that includes the configuration.
     const VERSION: i32 = 2;
 
-    /// Appends the content of a frame to `out`.
+    /// Appends the encoded notification to `out`, without a length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
         let state = PeerState::ALL.iter().position(|state| *state == self.state);
         out.put_i32(state.map_or(0, |state| state as i32));
@@ -194,14 +202,19 @@ impl Notification {
             return;
         };
         out.put_i32(Self::VERSION);
-        out.put_u32(config.len().try_into().expect("a configuration is short"));
+        out.put_u32(
+            config
+                .len()
+                .try_into()
+                .expect("configuration length fits in a u32"),
+        );
         out.put_slice(config);
     }
 
-    /// Reads the content of a frame.
+    /// Decodes a notification from a frame's payload.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the payload is truncated or malformed, or if the peer state is unknown.
     pub fn decode(frame: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(frame, "Notification");
         let state = reader.int("state")?;
@@ -212,13 +225,13 @@ impl Notification {
         let leader = ServerId::read(&mut reader, "leader")?;
         let zxid = Zxid::read(&mut reader, "zxid")?;
         let round = reader.long("electionEpoch")?;
-        // Releases before 3.4 end here.
+        // Releases before 3.4 omit `peerEpoch` and all later fields.
         let peer_epoch = if reader.remaining() == 0 {
             zxid.epoch().into()
         } else {
             reader.long("peerEpoch")?
         };
-        // Java reads no version where nothing stands behind it.
+        // Like Apache ZooKeeper, read the version only if more data follows it.
         let has_config = reader.remaining() > 4 && reader.int("version")? >= Self::VERSION;
         Ok(Self {
             state,
@@ -272,7 +285,7 @@ mod tests {
         let old = decode(&[2]).unwrap().unwrap();
         assert_eq!((old.sid, old.addresses.len()), (ServerId(2), 0));
         assert_eq!(decode(&[-7]).unwrap_err().field, "version");
-        // "GET / HT" is a large number.
+        // An HTTP request ("GET / HT") parses as a large pre-3.5 sid.
         assert!(decode(&[0x4745_5420_2f20_4854]).unwrap().is_some());
         for length in [0, -1, 2049] {
             let error = decode(&[-65536, 2, length << 32]).unwrap_err();

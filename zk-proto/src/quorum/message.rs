@@ -1,7 +1,7 @@
-//! `QuorumMessage`: what a packet between a leader and a learner means.
+//! Typed messages exchanged between a leader and its learners.
 //!
-//! Invariant: a message that was read is written as the bytes from which it came, unless they had something in a place where nothing has a
-//! meaning.
+//! A decoded message re-encodes to its original bytes, unless the sender put data in an unused
+//! field.
 
 use std::sync::Arc;
 
@@ -15,99 +15,112 @@ use crate::error::DecodeError;
 use crate::ids::{SessionId, Xid, Zxid};
 use crate::jute::{Encode, Field, Reader, record};
 
-/// What stands where a zxid has no meaning.
+/// The placeholder for packets that do not use the zxid field.
 const NO_ZXID: Zxid = Zxid(-1);
 
-/// What a leader (or a member that passes on its words) and a learner say to each other.
+/// A message between a leader (or a member relaying for it) and a learner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumMessage {
-    /// A learner passes on the request of a client. It is answered by the transaction that comes of it.
+    /// REQUEST: a learner forwards a client request. The resulting transaction serves as the reply.
     Request(ForwardedRequest),
-    /// The leader proposes a transaction to a follower: its header, its record and its digest, as the log has them.
+    /// PROPOSAL: the leader proposes a transaction to a follower.
+    ///
+    /// The payload holds the transaction's header, body and digest, encoded as in the log.
     Proposal(Zxid, Bytes),
-    /// A follower has the transaction on its disk, or, with the counter 0, the history up to this epoch.
+    /// ACK: a follower has persisted the transaction.
+    ///
+    /// A zxid with counter 0 instead acknowledges NEWLEADER, covering the history before that
+    /// epoch.
     Ack(Zxid),
-    /// The transaction is committed.
+    /// COMMIT: the leader has committed the transaction.
     Commit(Zxid),
-    /// The leader asks whether a learner is there. With the last proposal.
+    /// PING from the leader: a heartbeat that carries the zxid of the last proposal.
     Ping(Zxid),
-    /// A learner is there, and has heard from these sessions since it was asked last.
+    /// PING from a learner: a heartbeat reply that lists the sessions active since the last ping.
     Pong(Zxid, Vec<TouchedSession>),
-    /// A learner asks whether a session lives that wants to go on there.
+    /// REVALIDATE from a learner: checks whether a reconnecting client's session is still valid.
     Revalidate(TouchedSession),
-    /// Whether it does.
+    /// REVALIDATE from the leader: reports whether the session is still valid.
     Revalidated(SessionId, bool),
-    /// All that was committed before the request to sync has been sent.
+    /// SYNC: the leader has sent everything that was committed before the learner's sync request.
     Sync,
-    /// An observer is told of a committed transaction.
+    /// INFORM: the leader sends a committed transaction to an observer.
     Inform(Zxid, Bytes),
-    /// The transaction is committed, and with it a new list of members, of whom this one is to lead.
+    /// COMMITANDACTIVATE: the leader commits a reconfiguration and names the designated leader of
+    /// the new configuration.
     CommitAndActivate(Zxid, ServerId),
-    /// The same for an observer, with the transaction.
+    /// INFORMANDACTIVATE: the observer's equivalent of COMMITANDACTIVATE, which also carries the
+    /// transaction.
     InformAndActivate(Zxid, ServerId, Bytes),
-    /// What was sent so far is the history with which the epoch begins. With the members as the leader knows them.
+    /// NEWLEADER: the leader has sent the initial history of the new epoch.
+    ///
+    /// The payload is the leader's ensemble configuration.
     NewLeader(Zxid, Bytes),
-    /// A follower says who it is, and which epoch it has accepted last.
+    /// FOLLOWERINFO: a follower identifies itself and reports its last accepted epoch.
     FollowerInfo(Zxid, LearnerInfo),
-    /// The same of an observer.
+    /// OBSERVERINFO: an observer identifies itself and reports its last accepted epoch.
     ObserverInfo(Zxid, LearnerInfo),
-    /// A quorum has the history of the epoch: serve clients.
+    /// UPTODATE: a quorum has the epoch's initial history, so the learner may serve clients.
     UpToDate,
-    /// The learner has nothing that the leader lacks; what it lacks follows, up to here.
+    /// DIFF: the learner's log is a prefix of the leader's history, and the missing transactions up
+    /// to this zxid follow.
     Diff(Zxid),
-    /// The learner is to forget what comes after this transaction.
+    /// TRUNC: the learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// An image of the tree follows, with which the learner begins anew.
+    /// SNAP: a snapshot follows, which replaces the learner's state.
     Snap(Zxid),
-    /// The epoch that the leader proposes, the version of its protocol, and whatever it says beyond that.
+    /// LEADERINFO: the proposed epoch, the leader's protocol version and any extension bytes.
     LeaderInfo(Zxid, i32, Bytes),
-    /// The last transaction in a learner's log, and its epoch; `None`: it had accepted the proposed epoch before.
+    /// ACKEPOCH: the learner's last logged zxid and current epoch.
+    ///
+    /// The epoch is `None` if the learner had already accepted the proposed epoch.
     AckEpoch(Zxid, Option<i32>),
-    /// Something of a later protocol, which is to be ignored.
+    /// A packet of an unknown type, such as one from a newer protocol version. Receivers should
+    /// ignore it.
     Other(QuorumPacket),
 }
 
-/// The request of a learner's client.
+/// A client request that a learner forwards to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForwardedRequest {
-    /// The client's session.
+    /// The client's session id.
     pub session: SessionId,
-    /// The number by which the learner finds its transaction.
+    /// The xid that the learner uses to match the resulting transaction to the request.
     pub cxid: Xid,
-    /// What is asked for.
+    /// The request type.
     pub op: OpCode,
-    /// The request as the client sent it, without its header.
+    /// The request body as sent by the client, without the request header.
     pub body: Bytes,
-    /// As whom the client is known.
+    /// The client's authenticated identities.
     pub authinfo: Option<Arc<[Id]>>,
 }
 
 record! {
-    /// A session that a learner has heard from.
+    /// A session for which a learner has seen client activity.
     #[derive(Copy, Hash)]
     pub struct TouchedSession {
-        /// Its id.
+        /// The session id.
         pub id: SessionId,
-        /// Its timeout in milliseconds.
+        /// The session timeout in milliseconds.
         pub timeout: i32,
     }
 }
 
-/// Who a learner is.
+/// The payload of a FOLLOWERINFO or OBSERVERINFO packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LearnerInfo {
-    /// Its number.
+    /// The learner's server id.
     pub id: ServerId,
-    /// The version of the protocol that it speaks: [`LearnerInfo::PROTOCOL`].
+    /// The learner's protocol version, normally [`LearnerInfo::PROTOCOL`].
     pub protocol: i32,
-    /// The version of its list of members; `None` from releases before 3.5.
+    /// The version of the learner's ensemble configuration; `None` for releases before 3.5.
     pub config_version: Option<i64>,
-    /// Whatever it says beyond that. Apache ZooKeeper ignores it.
+    /// Any bytes after the known fields. Apache ZooKeeper ignores them.
     pub extension: Bytes,
 }
 
 impl LearnerInfo {
-    /// The version of the protocol since 3.4.
+    /// The protocol version used since ZooKeeper 3.4.
     pub const PROTOCOL: i32 = 0x1_0000;
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -133,12 +146,12 @@ impl LearnerInfo {
 }
 
 impl QuorumMessage {
-    /// Appends the packet to `out`.
+    /// Encodes the message as a packet and appends it to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         self.to_packet().encode(out);
     }
 
-    /// The packet that says this.
+    /// Converts the message to its wire-level packet.
     #[must_use]
     pub fn to_packet(&self) -> QuorumPacket {
         let packet = |kind, zxid| QuorumPacket {
@@ -170,7 +183,7 @@ impl QuorumMessage {
             Self::Ack(zxid) => packet(PacketKind::ACK, *zxid),
             Self::Commit(zxid) => packet(PacketKind::COMMIT, *zxid),
             Self::Ping(zxid) => packet(PacketKind::PING, *zxid),
-            // Java needs data here, if only none.
+            // Apache ZooKeeper requires non-null data here, even if there are no sessions.
             Self::Pong(zxid, touched) => with_encoded(PacketKind::PING, *zxid, &|out| {
                 touched.iter().for_each(|session| session.encode(out));
             }),
@@ -224,10 +237,10 @@ impl QuorumMessage {
         }
     }
 
-    /// What a packet means.
+    /// Decodes a message from a wire-level packet.
     ///
     /// # Errors
-    /// When it lacks something that its kind has.
+    /// Fails if the packet's data lacks a field that its type requires.
     pub fn from_packet(packet: &QuorumPacket) -> Result<Self, DecodeError> {
         let zxid = packet.zxid;
         let data = packet.data.clone().unwrap_or_default();
@@ -252,7 +265,8 @@ impl QuorumMessage {
                 }
                 Self::Pong(zxid, touched)
             }
-            // The question has a timeout, the answer a byte.
+            // Both directions use the same packet type. After the session id, the request has a
+            // four-byte timeout and the reply has a one-byte flag.
             PacketKind::REVALIDATE if reader.remaining() == 9 => Self::Revalidated(
                 SessionId::read(&mut reader, "sessionId")?,
                 reader.boolean("valid")?,

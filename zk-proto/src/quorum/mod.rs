@@ -1,5 +1,4 @@
-//! What the members of an ensemble send each other: votes on the election port, and the packets between a leader and its learners on the
-//! quorum port.
+//! The server-to-server protocols: leader election and ZAB replication.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -9,18 +8,22 @@
 //! let mut wire = BytesMut::new();
 //! QuorumMessage::Commit(Zxid::new(1, 7)).encode(&mut wire);
 //!
-//! let packet = PacketDecoder::new(1024).decode(&mut wire)?.expect("it is whole");
+//! let packet = PacketDecoder::new(1024).decode(&mut wire)?.expect("packet is complete");
 //! assert_eq!(QuorumMessage::from_packet(&packet)?, QuorumMessage::Commit(Zxid::new(1, 7)));
 //! # Ok::<(), zk_proto::DecodeError>(())
 //! ```
 //!
-//! | port | first | then |
-//! |---|---|---|
-//! | election | whoever dials sends a [`InitialMessage`] | both send a [`Notification`] in a [frame](crate::frame) for each vote |
-//! | quorum | nothing | both send [`QuorumPacket`]s, one after the other, whose meaning is a [`QuorumMessage`] |
+//! * On the election port, the connecting peer first sends an [`InitialMessage`]. Both peers then
+//!   send each vote as a [`Notification`] in a [frame](crate::frame).
+//! * On the quorum port, the leader and a learner exchange unframed [`QuorumPacket`]s, each of
+//!   which decodes to a [`QuorumMessage`].
 //!
-//! Behind a [`Snap`](QuorumMessage::Snap) follows the image of the tree, which is no packet: the records of a snapshot file from its sessions
-//! to its last node, and [`SNAPSHOT_SIGNATURE`]. An [`SnapshotDecoder`] finds its end. With SASL between members an [`AuthPacket`] is the first thing on either port.
+//! A [`Snap`](QuorumMessage::Snap) message is followed by a raw snapshot rather than a packet. It
+//! contains the records of a snapshot file, from the session table to the last node, followed by
+//! [`SNAPSHOT_SIGNATURE`]. Use a [`SnapshotDecoder`] to find where it ends.
+//!
+//! If quorum SASL authentication is enabled, connections on both ports start with an
+//! [`AuthPacket`].
 
 mod auth;
 mod election;
@@ -37,5 +40,5 @@ pub use message::{ForwardedRequest, LearnerInfo, QuorumMessage, TouchedSession};
 pub use packet::{PacketDecoder, PacketKind, QuorumPacket};
 pub use snapshot::{SnapshotChunk, SnapshotDecoder};
 
-/// The string behind the image of a tree.
+/// The string that terminates the snapshot sent after a SNAP packet.
 pub const SNAPSHOT_SIGNATURE: &str = "BenWasHere";

@@ -1,4 +1,4 @@
-//! `QuorumPacket`: the one record in which a leader and a learner say everything, and how it is cut out of a stream.
+//! The wire-level packet exchanged between a leader and its learners, and its stream decoder.
 
 use std::fmt;
 
@@ -9,20 +9,20 @@ use crate::error::{DecodeError, DecodeErrorKind};
 use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Decode, Field, Reader, record};
 
-/// How many identities a packet may carry: far more than a connection has.
+/// The maximum number of identities in a packet, far more than any real connection has.
 const MAX_AUTH_IDS: usize = 1000;
 
-/// What a packet says, by its number.
+/// The type code of a [`QuorumPacket`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct PacketKind(pub i32);
 
 macro_rules! kinds {
     ($($number:literal $name:ident)*) => {
-        #[allow(missing_docs, reason = "`QuorumMessage` says what each means")]
+        #[allow(missing_docs, reason = "the packet types are documented on `QuorumMessage`")]
         impl PacketKind {
             $(pub const $name: Self = Self($number);)*
 
-            /// The protocol's name for it; `None` if it has none.
+            /// Returns the protocol name of the packet type, or `None` if the type is unknown.
             #[must_use]
             pub fn name(self) -> Option<&'static str> {
                 match self {
@@ -74,37 +74,43 @@ impl fmt::Debug for PacketKind {
 newtype_field!(PacketKind, i32);
 
 record! {
-    /// A packet as it is on the wire. [`QuorumMessage`](super::QuorumMessage) is what it means.
+    /// A wire-level quorum packet. See [`QuorumMessage`](super::QuorumMessage) for the typed form.
     pub struct QuorumPacket {
-        /// What it says.
+        /// The packet type.
         pub kind: PacketKind,
-        /// A position in the history, or a number without meaning.
+        /// A zxid, or a placeholder if the packet type does not use one.
         pub zxid: Zxid,
-        /// Whatever the kind needs.
+        /// The type-specific payload.
         pub data: Option<Bytes>,
-        /// As whom the client of a forwarded request is known.
+        /// The client's authenticated identities, if the packet is a forwarded request.
         pub authinfo: Option<Vec<Id>>,
     }
 }
 
-/// Cuts packets out of a byte stream. They have no length in front, so each field has to be there before the next one is looked for.
+/// A decoder that splits a byte stream into quorum packets.
+///
+/// Packets have no length prefix, so the decoder finds the end of each one by scanning its fields.
 #[derive(Debug, Clone, Copy)]
 pub struct PacketDecoder {
     max: usize,
 }
 
 impl PacketDecoder {
-    /// Accepts packets whose data, and each string of whose identities, have up to `max` bytes.
+    /// Creates a decoder that limits a packet's data, and each string in its `authinfo`, to `max`
+    /// bytes.
     #[must_use]
     pub const fn new(max: usize) -> Self {
         Self { max }
     }
 
-    /// Takes the next whole packet off the front of `buffer`; `None` when it has not arrived whole. No room is reserved for what is only
-    /// announced.
+    /// Removes the next packet from `buffer` and returns it.
+    ///
+    /// Returns `None` if the packet is still incomplete. No memory is reserved for data that has
+    /// not arrived.
     ///
     /// # Errors
-    /// When a length is negative and not null, or above the limit. The connection cannot be read on then.
+    /// Fails if a length is less than -1 or exceeds the limit. The stream cannot be decoded past
+    /// this point.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<QuorumPacket>, DecodeError> {
         let Some(length) = self.packet_length(buffer)? else {
             return Ok(None);
@@ -113,7 +119,7 @@ impl PacketDecoder {
         QuorumPacket::decode(&mut Reader::new(&packet, "QuorumPacket")).map(Some)
     }
 
-    /// The length of the packet at the front, if it is there.
+    /// Returns the length of the first packet in `buffer`, or `None` if it is incomplete.
     fn packet_length(&self, buffer: &[u8]) -> Result<Option<usize>, DecodeError> {
         let mut end = 12;
         let Some(data_len) = peek_length(buffer, end, "QuorumPacket", "data", self.max)? else {
@@ -136,7 +142,8 @@ impl PacketDecoder {
     }
 }
 
-/// The length or count at this place, with null as 0; `None` if it is not there yet.
+/// Returns the length or count at `offset`, treating null as 0, or `None` if it has not arrived
+/// yet.
 pub(super) fn peek_length(
     buffer: &[u8],
     offset: usize,

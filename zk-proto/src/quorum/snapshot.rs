@@ -1,4 +1,4 @@
-//! `SnapshotDecoder`: cuts the image of a tree out of a byte stream, which is all that has no length in front.
+//! Incremental decoding of the snapshot that follows a SNAP packet and has no length prefix.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -6,19 +6,18 @@ use super::SNAPSHOT_SIGNATURE;
 use super::packet::peek_length;
 use crate::error::{DecodeError, DecodeErrorKind};
 
-/// A session's id and timeout.
+/// The encoded size of a session's id and timeout.
 const SESSION_ENTRY_BYTES: usize = 12;
-/// What a node has behind its data: the number of its ACL, and its metadata.
+/// The encoded size of the ACL id and `StatPersisted` that follow a node's data.
 const NODE_TRAILER_BYTES: usize = 8 + 60;
-/// No string or node in an image is longer.
 const MAX_FIELD_BYTES: usize = i32::MAX as usize;
 
-/// A part of an image. From [`SnapshotDecoder::decode`].
+/// A chunk of a snapshot, returned by [`SnapshotDecoder::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotChunk {
-    /// Whole records; each of the two tables is in one part.
+    /// One or more complete records. The session table and the ACL table each form a single chunk.
     Records(Bytes),
-    /// That was all. Packets follow.
+    /// The end of the snapshot. The stream continues with regular packets.
     End,
 }
 
@@ -28,32 +27,34 @@ enum Section {
     Acls,
     Nodes,
     Signature,
-    /// There is no more.
     Done,
 }
 
-/// Cuts the image behind a [`Snap`](super::QuorumMessage::Snap) into parts that can be read. Each record is looked at once, however slowly the bytes come.
+/// A decoder that splits the snapshot after a [`Snap`](super::QuorumMessage::Snap) message into
+/// chunks of complete records.
+///
+/// Complete records are never rescanned, however slowly the input arrives.
 ///
 /// ```
 /// use bytes::BytesMut;
 /// use zk_proto::quorum::{SnapshotDecoder, SnapshotChunk};
 ///
 /// let mut decoder = SnapshotDecoder::default();
-/// // Neither sessions nor ACLs, and no node.
+/// // An empty snapshot: no sessions, ACLs or nodes.
 /// let mut wire = BytesMut::from(&b"\0\0\0\0\0\0\0\0\0\0\0\x01/\0\0\0\x0aBenWasHere"[..]);
-/// let mut parts = Vec::new();
-/// while let Some(part) = decoder.decode(&mut wire)? {
-///     parts.push(part);
+/// let mut chunks = Vec::new();
+/// while let Some(chunk) = decoder.decode(&mut wire)? {
+///     chunks.push(chunk);
 /// }
-/// assert_eq!(parts.last(), Some(&SnapshotChunk::End));
+/// assert_eq!(chunks.last(), Some(&SnapshotChunk::End));
 /// # Ok::<(), zk_proto::DecodeError>(())
 /// ```
 #[derive(Debug, Clone)]
 pub struct SnapshotDecoder {
     section: Section,
-    /// Records of a table that were not looked at; `None` before its length is known.
+    /// The number of unscanned records in the current table; `None` until its count has been read.
     remaining: Option<usize>,
-    /// How much of the buffer has been looked at.
+    /// The number of bytes at the front of the buffer that have already been scanned.
     scanned: usize,
 }
 
@@ -68,10 +69,12 @@ impl Default for SnapshotDecoder {
 }
 
 impl SnapshotDecoder {
-    /// Takes the next part off the front of `buffer`; `None` when more has to arrive, and behind the [end](SnapshotChunk::End).
+    /// Removes the next chunk from `buffer` and returns it.
+    ///
+    /// Returns `None` if more input is needed or [`SnapshotChunk::End`] has already been returned.
     ///
     /// # Errors
-    /// When this is no image. The connection cannot be read on then.
+    /// Fails if the input is not a valid snapshot. The stream cannot be decoded past this point.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<SnapshotChunk>, DecodeError> {
         match self.section {
             Section::Sessions => {
@@ -116,7 +119,8 @@ impl SnapshotDecoder {
         Ok(Some(SnapshotChunk::Records(records.freeze())))
     }
 
-    /// Looks at as many records of a table as are there. True if that was the last one.
+    /// Scans the records of a table that have arrived so far. Returns `true` if the table is
+    /// complete.
     fn scan_table(
         &mut self,
         buffer: &[u8],
@@ -127,7 +131,7 @@ impl SnapshotDecoder {
             Some(remaining) => remaining,
             None => {
                 let Some(count) =
-                    peek_length(buffer, self.scanned, "Image", field, MAX_FIELD_BYTES)?
+                    peek_length(buffer, self.scanned, "Snapshot", field, MAX_FIELD_BYTES)?
                 else {
                     return Ok(false);
                 };
@@ -148,18 +152,18 @@ impl SnapshotDecoder {
     }
 }
 
-/// Behind the entry of the table of ACLs that begins here; `None` if it is not there whole.
+/// Returns the end offset of the ACL table entry at `offset`, or `None` if it is incomplete.
 fn acl_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> {
     let mut end = offset + 8;
-    let Some(entries) = peek_length(buffer, end, "Image", "acl", MAX_FIELD_BYTES)? else {
+    let Some(entries) = peek_length(buffer, end, "Snapshot", "acl", MAX_FIELD_BYTES)? else {
         return Ok(None);
     };
     end += 4;
     for _ in 0..entries {
-        // The permissions, the scheme and the id.
+        // Each entry is a four-byte permission mask followed by two strings.
         end += 4;
         for field in ["scheme", "id"] {
-            let Some(length) = peek_length(buffer, end, "Image", field, MAX_FIELD_BYTES)? else {
+            let Some(length) = peek_length(buffer, end, "Snapshot", field, MAX_FIELD_BYTES)? else {
                 return Ok(None);
             };
             end += 4 + length;
@@ -168,16 +172,19 @@ fn acl_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> {
     Ok((buffer.len() >= end).then_some(end))
 }
 
-/// The same for a node, or for the path behind the last one, which stands alone.
+/// Returns the end offset of the node at `offset`, or `None` if it is incomplete.
+///
+/// The terminator after the last node consists of only the path `/`.
 fn node_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> {
-    let Some(path_len) = peek_length(buffer, offset, "Image", "path", MAX_FIELD_BYTES)? else {
+    let Some(path_len) = peek_length(buffer, offset, "Snapshot", "path", MAX_FIELD_BYTES)? else {
         return Ok(None);
     };
     let data_offset = offset + 4 + path_len;
     if path_len == 1 && buffer.get(offset + 4).is_some_and(|byte| *byte == b'/') {
         return Ok(Some(data_offset));
     }
-    let Some(length) = peek_length(buffer, data_offset, "Image", "data", MAX_FIELD_BYTES)? else {
+    let Some(length) = peek_length(buffer, data_offset, "Snapshot", "data", MAX_FIELD_BYTES)?
+    else {
         return Ok(None);
     };
     let end = data_offset + 4 + length + NODE_TRAILER_BYTES;
@@ -185,14 +192,14 @@ fn node_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> 
 }
 
 fn decode_signature(buffer: &mut BytesMut) -> Result<Option<SnapshotChunk>, DecodeError> {
-    let Some(length) = peek_length(buffer, 0, "Image", "signature", MAX_FIELD_BYTES)? else {
+    let Some(length) = peek_length(buffer, 0, "Snapshot", "signature", MAX_FIELD_BYTES)? else {
         return Ok(None);
     };
     let is_signature_prefix = |text: &[u8]| SNAPSHOT_SIGNATURE.as_bytes().starts_with(text);
     let text = &buffer[4..];
     if length != SNAPSHOT_SIGNATURE.len() || !is_signature_prefix(&text[..text.len().min(length)]) {
         return Err(DecodeError {
-            record: "Image",
+            record: "Snapshot",
             field: "signature",
             offset: 0,
             kind: DecodeErrorKind::BadValue(i64::try_from(length).unwrap_or(i64::MAX)),

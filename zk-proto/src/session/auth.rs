@@ -1,4 +1,4 @@
-//! Records about the identities of a connection: credentials, SASL, and the answer to whoAmI.
+//! Authentication records: auth packets, SASL and `whoAmI`.
 
 use std::fmt;
 
@@ -9,57 +9,57 @@ use crate::ids::newtype_field;
 use crate::jute::{Field, Reader, Ustring, record};
 
 record! {
-    /// Adds an identity to the connection.
+    /// A request to add authentication credentials to the connection.
     pub struct AuthPacket<'a> {
-        /// 0.
+        /// Always 0.
         pub auth_type: i32,
-        /// `digest` or another scheme.
+        /// The authentication scheme, such as `digest`.
         pub scheme: Ustring<'a>,
-        /// What the scheme wants, such as `user:password`.
+        /// The scheme-specific credentials, such as `user:password`.
         pub auth: Secret,
     }
 }
 
 record! {
-    /// One round of a SASL exchange, from the client.
+    /// The client's message in one round of a SASL exchange.
     pub struct SaslRequest {
-        /// The mechanism's token.
+        /// The SASL token.
         pub token: Secret,
     }
 }
 
 record! {
-    /// One round of a SASL exchange, from the server.
+    /// The server's message in one round of a SASL exchange.
     pub struct SaslResponse {
-        /// The mechanism's token; null from a server without SASL.
+        /// The SASL token; null if the server is not configured for SASL.
         pub token: Secret,
     }
 }
 
 record! {
-    /// One identity of a connection.
+    /// An identity of a connection, as reported by `whoAmI`.
     pub struct ClientInfo<'a> {
-        /// Its scheme.
+        /// The authentication scheme.
         pub auth_scheme: Ustring<'a>,
-        /// The user part of its id.
+        /// The user name portion of the id.
         pub user: Ustring<'a>,
     }
 }
 
 record! {
-    /// The answer to whoAmI.
+    /// The reply to `whoAmI`.
     pub struct WhoAmIResponse<'a> {
-        /// All identities, in no particular order.
+        /// The connection's identities, in no particular order.
         pub client_info: Option<Vec<ClientInfo<'a>>>,
     }
 }
 
-/// Credentials: bytes that `Debug` does not show, so that no log holds them.
+/// Credentials that are redacted in `Debug` output to keep them out of logs.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(pub Option<Bytes>);
 
 impl Secret {
-    /// The bytes, with null read as empty.
+    /// Returns the credentials, or an empty slice if they are null.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_deref().unwrap_or_default()

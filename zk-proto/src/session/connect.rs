@@ -1,4 +1,4 @@
-//! The handshake: the first frame that each side sends. These two frames have no header.
+//! The session handshake: the first frame in each direction, sent without a header.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,56 +7,60 @@ use crate::ids::{SessionId, Zxid, newtype_field};
 use crate::jute::{Field, Reader, record};
 
 record! {
-    /// What a client sends first.
+    /// The first message from a client, which creates or resumes a session.
     #[derive(Hash)]
     pub struct ConnectRequest {
-        /// 0; servers do not check it.
+        /// Always 0. Servers do not check it.
         pub protocol_version: i32,
-        /// The highest zxid the client saw in a reply. A server that has not got so far closes the connection.
+        /// The highest zxid the client has seen in a reply.
+        ///
+        /// A server that lags behind this zxid closes the connection.
         pub last_zxid_seen: Zxid,
-        /// The session timeout asked for, in milliseconds; the server clamps it.
+        /// The requested session timeout in milliseconds, which the server clamps to its limits.
         pub timeout: i32,
-        /// The session to attach to, or 0 for a new one.
+        /// The session to resume, or 0 to create a new one.
         pub session_id: SessionId,
-        /// The session's password; for a new session 16 zero bytes, empty or null.
+        /// The session password. For a new session, it is 16 zero bytes, empty or null.
         pub passwd: Password,
-        /// Whether a read-only server will do. Clients older than 3.4 leave the byte out.
+        /// Whether the client accepts a read-only server. Clients before 3.4 omit this field.
         pub read_only: Option<bool>,
     }
 }
 
 record! {
-    /// What a server answers first.
+    /// The server's reply to a [`ConnectRequest`].
     #[derive(Hash)]
     pub struct ConnectResponse {
-        /// 0.
+        /// Always 0.
         pub protocol_version: i32,
-        /// The negotiated session timeout in milliseconds; 0 or less means that the session is refused or expired.
+        /// The negotiated session timeout in milliseconds.
+        ///
+        /// A value of 0 or less means that the session was rejected or has expired.
         pub timeout: i32,
-        /// The session, or 0 when refused.
+        /// The session id, or 0 if the session was rejected.
         pub session_id: SessionId,
-        /// The session's password, or zero bytes when refused.
+        /// The session password, or all zeros if the session was rejected.
         pub passwd: Password,
-        /// Whether the server is read-only. Present only if the request had the byte.
+        /// Whether the server is read-only. Present only if the request included `read_only`.
         pub read_only: Option<bool>,
     }
 }
 
-/// A session's password: bytes that `Debug` does not show.
+/// A session password, which is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Password(pub Option<Bytes>);
 
 impl Password {
-    /// How many bytes servers give out.
+    /// The length in bytes of the passwords that servers issue.
     pub const LENGTH: usize = 16;
 
-    /// The password of no session: 16 zero bytes.
+    /// Returns the all-zero password that is used when there is no session.
     #[must_use]
     pub const fn zero() -> Self {
         Self(Some(Bytes::from_static(&[0; Self::LENGTH])))
     }
 
-    /// The bytes, with null read as empty.
+    /// Returns the password, or an empty slice if it is null.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_deref().unwrap_or_default()
@@ -65,7 +69,7 @@ impl Password {
 
 impl std::fmt::Debug for Password {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Whoever has a session's id and password has the session.
+        // The session id and password are enough to hijack the session.
         f.write_str(if self.0.is_some() { "<hidden>" } else { "null" })
     }
 }

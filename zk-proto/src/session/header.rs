@@ -1,29 +1,29 @@
-//! The headers of requests and replies.
+//! Request and reply headers.
 
 use crate::code::{ErrorCode, OpCode};
 use crate::ids::{Xid, Zxid};
 use crate::jute::record;
 
 record! {
-    /// In front of every request.
+    /// The header that precedes every request.
     #[derive(Copy, Hash)]
     pub struct RequestHeader {
-        /// The client's number for the request.
+        /// The client-assigned request id.
         pub xid: Xid,
-        /// What is asked for.
+        /// The request type.
         pub op: OpCode,
     }
 }
 
 record! {
-    /// In front of every reply and event.
+    /// The header that precedes every reply and watch event.
     #[derive(Copy, Hash)]
     pub struct ReplyHeader {
-        /// The request's number, or one of the reserved ones.
+        /// The xid of the request, or a reserved xid.
         pub xid: Xid,
-        /// The last transaction the server had processed when it built the reply.
+        /// The zxid of the last transaction the server had processed when it built the reply.
         pub zxid: Zxid,
-        /// How it ended. With any other code than 0 there is normally no body.
+        /// The result code. A reply with a nonzero code normally has no body.
         pub err: ErrorCode,
     }
 }

@@ -1,8 +1,8 @@
-//! What a client and a server send each other: handshake, headers, operations, transactions (multi), watches, identities.
+//! The client protocol: handshake, headers, operations, multi, watches and authentication.
 //!
-//! A frame from a client is a [`RequestHeader`] and the record that belongs to its opcode ([`Request`]). A frame from a
-//! server is a [`ReplyHeader`] and, when its error is 0, the response record. The two frames that open a connection have
-//! no header.
+//! A client frame consists of a [`RequestHeader`] and the record for its opcode (see [`Request`]).
+//! A server frame consists of a [`ReplyHeader`] and, if the error code is 0, the response record.
+//! The two handshake frames have no header.
 
 mod auth;
 mod connect;

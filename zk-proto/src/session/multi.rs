@@ -1,4 +1,6 @@
-//! Multi and multiRead: several operations in one request. Each has a header of its own, and a last header marks the end.
+//! Records for `multi` and `multiRead`, which batch several operations into one request.
+//!
+//! Each operation is preceded by a `MultiHeader`, and a final header terminates the list.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,20 +14,20 @@ use crate::jute::{Decode, Encode, Reader, Ustring, put_vector, record};
 use crate::stat::Stat;
 
 record! {
-    /// In front of every operation and result, and at the end.
+    /// The header that precedes each operation or result in a multi and terminates the list.
     #[derive(Copy, Hash)]
     pub struct MultiHeader {
-        /// The operation, or −1 for an error result and for the end.
+        /// The operation type; -1 for an error result and for the end marker.
         pub op: OpCode,
-        /// True only in the end header.
+        /// Whether this header is the end marker.
         pub done: bool,
-        /// −1 in requests and in the end header; the code in results.
+        /// The result code in a reply; -1 in requests and in the end marker.
         pub err: ErrorCode,
     }
 }
 
 impl MultiHeader {
-    /// Closes a multi, in either direction.
+    /// The end marker of a multi request or reply.
     pub const END: Self = Self {
         op: OpCode::ERROR,
         done: true,
@@ -33,37 +35,38 @@ impl MultiHeader {
     };
 }
 
-/// The body of the multi that `zk-client` commits to confirm its session with a quorum. It checks
-/// `/zookeeper/config`, which is world-readable by default, against any version.
+/// The body of the multi that `zk-client` commits to confirm its session with a quorum.
+///
+/// It checks `/zookeeper/config`, which is world-readable by default, against any version.
 pub const QUORUM_HEARTBEAT: &[u8] =
     b"\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x11/zookeeper/config\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
 
-/// One operation of a multi or multiRead request.
+/// An operation in a `multi` or `multiRead` request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MultiOp<'a> {
-    /// create: the answer is a path.
+    /// A `create` operation, which returns the path.
     Create(CreateRequest<'a>),
-    /// create2: the answer is path and Stat (from 3.9; a path before).
+    /// A `create2` operation, which returns the path and `Stat` (only the path before 3.9).
     Create2(CreateRequest<'a>),
-    /// createContainer.
+    /// A `createContainer` operation.
     CreateContainer(CreateRequest<'a>),
-    /// createTTL.
+    /// A `createTTL` operation.
     CreateTtl(CreateTtlRequest<'a>),
-    /// delete.
+    /// A `delete` operation.
     Delete(DeleteRequest<'a>),
-    /// setData.
+    /// A `setData` operation.
     SetData(SetDataRequest<'a>),
-    /// check.
+    /// A `check` operation.
     Check(CheckVersionRequest<'a>),
-    /// getData; only in a multiRead.
+    /// A `getData` operation. Valid only in a `multiRead`.
     GetData(PathWatchRequest<'a>),
-    /// getChildren; only in a multiRead.
+    /// A `getChildren` operation. Valid only in a `multiRead`.
     GetChildren(PathWatchRequest<'a>),
 }
 
 impl MultiOp<'_> {
-    /// The operation's code, as its header carries it.
+    /// Returns the opcode for the operation's header.
     #[must_use]
     pub fn op(&self) -> OpCode {
         match self {
@@ -79,7 +82,7 @@ impl MultiOp<'_> {
         }
     }
 
-    /// Whether the operation belongs into a multiRead.
+    /// Returns `true` if the operation is a read and therefore belongs in a `multiRead`.
     #[must_use]
     pub fn is_read(&self) -> bool {
         matches!(self, Self::GetData(_) | Self::GetChildren(_))
@@ -101,7 +104,7 @@ impl Encode for MultiOp<'_> {
     }
 }
 
-/// Appends one operation with its header, for a request that is written piece by piece.
+/// Appends an operation and its header, for building a multi request incrementally.
 pub fn put_multi_op(out: &mut BytesMut, op: &MultiOp<'_>) {
     MultiHeader {
         op: op.op(),
@@ -112,12 +115,14 @@ pub fn put_multi_op(out: &mut BytesMut, op: &MultiOp<'_>) {
     op.encode(out);
 }
 
-/// Appends the end header.
+/// Appends the end marker of a multi.
 pub fn put_multi_end(out: &mut BytesMut) {
     MultiHeader::END.encode(out);
 }
 
-/// A multi or multiRead request: the two differ in their opcode and in the operations a server takes.
+/// A `multi` or `multiRead` request.
+///
+/// The two differ only in their opcode and in the operations that the server accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MultiRequest<'a> {
     /// The operations, in order.
@@ -125,11 +130,13 @@ pub struct MultiRequest<'a> {
 }
 
 impl<'a> MultiOp<'a> {
-    /// Reads the next operation of a multi or multiRead request; `None` at its end. For a server that prepares each
-    /// operation as it comes.
+    /// Decodes the next operation of a `multi` or `multiRead` request.
+    ///
+    /// Returns `None` at the end marker. This lets a server prepare each operation as it is
+    /// decoded.
     ///
     /// # Errors
-    /// When the bytes form neither a known operation nor the end.
+    /// Fails if the input is truncated or malformed, or if the operation type is unknown.
     pub fn decode_next(reader: &mut Reader<'a>) -> Result<Option<Self>, DecodeError> {
         let header = MultiHeader::decode(reader)?;
         if header.done {
@@ -169,25 +176,28 @@ impl Encode for MultiRequest<'_> {
     }
 }
 
-/// One result of a multi or multiRead.
+/// The result of one operation in a `multi` or `multiRead`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MultiResult<'a> {
-    /// A create; also a create2 answered by a server older than 3.9.
+    /// The path created by `create`, or by `create2` on a server before 3.9.
     Create(Ustring<'a>),
-    /// A create2, createContainer or createTTL.
+    /// The path and `Stat` of a node created by `create2`, `createContainer` or `createTTL`.
     Create2(Ustring<'a>, Stat),
-    /// A delete.
+    /// A successful `delete`.
     Delete,
-    /// A setData.
+    /// The node's `Stat` after a `setData`.
     SetData(Stat),
-    /// A check.
+    /// A successful `check`.
     Check,
-    /// A getData.
+    /// The data and `Stat` returned by `getData`.
     GetData(Option<Bytes>, Stat),
-    /// A getChildren.
+    /// The child names returned by `getChildren`.
     GetChildren(Option<Vec<Ustring<'a>>>),
-    /// A failure. 0 stands for an operation before the failed one, −2 for one after it.
+    /// An error result.
+    ///
+    /// In a failed multi, operations before the failing one report `OK` (0), and those after it
+    /// report `RUNTIME_INCONSISTENCY` (-2).
     Error(ErrorCode),
 }
 
@@ -235,10 +245,10 @@ impl Encode for MultiResult<'_> {
     }
 }
 
-/// The answer to a multi or multiRead.
+/// The reply to a `multi` or `multiRead`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MultiResponse<'a> {
-    /// One result for each operation, in order.
+    /// The results, one per operation, in request order.
     pub results: Vec<MultiResult<'a>>,
 }
 

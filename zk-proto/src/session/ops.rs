@@ -1,4 +1,4 @@
-//! The single operations: a record for each request and each response.
+//! Request and response records for individual node operations.
 
 use bytes::Bytes;
 
@@ -8,109 +8,111 @@ use crate::jute::{Ustring, record};
 use crate::stat::Stat;
 
 record! {
-    /// Asks for a new node: create, create2 and createContainer.
+    /// A `create`, `create2` or `createContainer` request.
     pub struct CreateRequest<'a> {
-        /// Where; for sequential modes the server appends its counter.
+        /// The path to create. In sequential modes, the server appends a sequence number.
         pub path: Ustring<'a>,
-        /// What it holds; null is kept apart from empty.
+        /// The node's initial data. Null is distinct from empty.
         pub data: Option<Bytes>,
-        /// Who may do what.
+        /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The number of a [`CreateMode`](crate::CreateMode).
+        /// The wire value of a [`CreateMode`](crate::CreateMode).
         pub flags: i32,
     }
 }
 
 record! {
-    /// Asks for a new node with a time to live.
+    /// A `createTTL` request.
     pub struct CreateTtlRequest<'a> {
-        /// Where; for sequential modes the server appends its counter.
+        /// The path to create. In sequential modes, the server appends a sequence number.
         pub path: Ustring<'a>,
-        /// What it holds.
+        /// The node's initial data.
         pub data: Option<Bytes>,
-        /// Who may do what.
+        /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// 5 or 6, the numbers of the TTL modes.
+        /// The wire value of a TTL create mode: 5 or 6.
         pub flags: i32,
-        /// Time to live in milliseconds.
+        /// The TTL in milliseconds.
         pub ttl: i64,
     }
 }
 
 record! {
-    /// Asks for a node to be deleted.
+    /// A `delete` request.
     pub struct DeleteRequest<'a> {
-        /// Which.
+        /// The path of the node to delete.
         pub path: Ustring<'a>,
-        /// Its expected version, or −1 for any.
+        /// The expected data version, or -1 to match any version.
         pub version: i32,
     }
 }
 
 record! {
-    /// A read that can leave a watch: exists, getData, getChildren, getChildren2.
+    /// A read that can set a watch: `exists`, `getData`, `getChildren` or `getChildren2`.
     pub struct PathWatchRequest<'a> {
-        /// Of which node.
+        /// The path of the node to read.
         pub path: Ustring<'a>,
-        /// Whether to leave a one-shot watch.
+        /// Whether to set a one-shot watch.
         pub watch: bool,
     }
 }
 
 record! {
-    /// A request that is only a path: getACL, sync, getAllChildrenNumber, and getEphemerals with a prefix.
+    /// A request that contains only a path.
+    ///
+    /// Used by `getACL`, `sync`, `getAllChildrenNumber` and `getEphemerals`.
     pub struct PathRequest<'a> {
-        /// The path or prefix.
+        /// The node's path, or a path prefix for `getEphemerals`.
         pub path: Ustring<'a>,
     }
 }
 
 record! {
-    /// Asks for a node's data to be set.
+    /// A `setData` request.
     pub struct SetDataRequest<'a> {
-        /// Of which node.
+        /// The path of the node to update.
         pub path: Ustring<'a>,
-        /// To what; null is kept apart from empty.
+        /// The new data. Null is distinct from empty.
         pub data: Option<Bytes>,
-        /// The expected version, or −1 for any.
+        /// The expected data version, or -1 to match any version.
         pub version: i32,
     }
 }
 
 record! {
-    /// Asks for a node's ACL to be set.
+    /// A `setACL` request.
     pub struct SetAclRequest<'a> {
-        /// Of which node.
+        /// The path of the node to update.
         pub path: Ustring<'a>,
-        /// To what.
+        /// The new ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The expected ACL version, or −1 for any.
+        /// The expected ACL version, or -1 to match any version.
         pub version: i32,
     }
 }
 
 record! {
-    /// Asserts a node's version inside a multi.
+    /// A `check` operation, which asserts a node's version inside a multi.
     pub struct CheckVersionRequest<'a> {
-        /// Of which node.
+        /// The path of the node to check.
         pub path: Ustring<'a>,
-        /// The expected version, or −1 to assert only that it exists.
+        /// The expected data version, or -1 to check only that the node exists.
         pub version: i32,
     }
 }
 
 record! {
-    /// A path in answer: create, sync.
+    /// The reply to `create` or `sync`.
     pub struct PathResponse<'a> {
-        /// The path, with the sequence number for sequential modes.
+        /// The node's path, including the sequence number of a sequential node.
         pub path: Ustring<'a>,
     }
 }
 
 record! {
-    /// The answer to create2, createContainer and createTTL.
+    /// The reply to `create2`, `createContainer` or `createTTL`.
     pub struct CreateResponse<'a> {
-        /// The path, with the sequence number for sequential modes.
+        /// The created path, including the sequence number of a sequential node.
         pub path: Ustring<'a>,
         /// The new node's metadata.
         pub stat: Stat,
@@ -118,7 +120,7 @@ record! {
 }
 
 record! {
-    /// A Stat in answer: exists, setData, setACL.
+    /// The reply to `exists`, `setData` or `setACL`.
     #[derive(Copy, Hash)]
     pub struct StatResponse {
         /// The node's metadata.
@@ -127,19 +129,19 @@ record! {
 }
 
 record! {
-    /// The answer to getData.
+    /// The reply to `getData`.
     pub struct GetDataResponse {
-        /// What the node holds; null is kept apart from empty.
+        /// The node's data. Null is distinct from empty.
         pub data: Option<Bytes>,
-        /// Its metadata.
+        /// The node's metadata.
         pub stat: Stat,
     }
 }
 
 record! {
-    /// The answer to getACL.
+    /// The reply to `getACL`.
     pub struct AclResponse {
-        /// The list; digests are masked for a caller who may not administer the node.
+        /// The node's ACL. Digest hashes are masked unless the caller has `ADMIN` permission.
         pub acl: Option<Vec<Acl>>,
         /// The node's metadata.
         pub stat: Stat,
@@ -147,17 +149,17 @@ record! {
 }
 
 record! {
-    /// The answer to getChildren.
+    /// The reply to `getChildren`.
     pub struct ChildrenResponse<'a> {
-        /// Names relative to the node, in no particular order.
+        /// The names (not full paths) of the children, in no particular order.
         pub children: Option<Vec<Ustring<'a>>>,
     }
 }
 
 record! {
-    /// The answer to getChildren2.
+    /// The reply to `getChildren2`.
     pub struct Children2Response<'a> {
-        /// Names relative to the node, in no particular order.
+        /// The names (not full paths) of the children, in no particular order.
         pub children: Option<Vec<Ustring<'a>>>,
         /// The node's metadata.
         pub stat: Stat,
@@ -165,27 +167,27 @@ record! {
 }
 
 record! {
-    /// The answer to getEphemerals.
+    /// The reply to `getEphemerals`.
     pub struct EphemeralsResponse<'a> {
-        /// Full paths of the session's ephemeral nodes.
+        /// The full paths of the session's ephemeral nodes.
         pub ephemerals: Option<Vec<Ustring<'a>>>,
     }
 }
 
 record! {
-    /// The answer to getAllChildrenNumber.
+    /// The reply to `getAllChildrenNumber`.
     #[derive(Copy, Hash)]
     pub struct TotalResponse {
-        /// How many descendants the node has.
+        /// The number of descendants of the node.
         pub total_number: i32,
     }
 }
 
 record! {
-    /// An error as a record: a failed result in a multi, and the answer to addWatch.
+    /// A bare result code, used for error results in a multi and as the reply to `addWatch`.
     #[derive(Copy, Hash)]
     pub struct ErrorResponse {
-        /// The code.
+        /// The result code.
         pub err: ErrorCode,
     }
 }

@@ -1,17 +1,22 @@
-//! Records that change the members of an ensemble.
+//! The request record for dynamic reconfiguration.
 
 use crate::jute::{Ustring, record};
 
 record! {
-    /// Asks for another membership. The answer is a [`GetDataResponse`](super::GetDataResponse) with the new configuration.
+    /// A request to change the ensemble's membership.
+    ///
+    /// The reply is a [`GetDataResponse`](super::GetDataResponse) that contains the new
+    /// configuration.
     pub struct ReconfigRequest<'a> {
-        /// Servers to add or change, as comma-separated `server.N=…` lines; null for none.
+        /// The servers to add or update, as comma-separated `server.N=...` entries, or null.
         pub joining_servers: Ustring<'a>,
-        /// Ids of servers to remove, comma-separated; null for none.
+        /// The comma-separated ids of the servers to remove, or null.
         pub leaving_servers: Ustring<'a>,
-        /// The whole new membership, in place of the two others; null for none.
+        /// The complete new membership, or null.
+        ///
+        /// Mutually exclusive with `joining_servers` and `leaving_servers`.
         pub new_members: Ustring<'a>,
-        /// The version of the configuration this one replaces, or −1 for any.
+        /// The expected version of the current configuration, or -1 to match any version.
         pub cur_config_id: i64,
     }
 }

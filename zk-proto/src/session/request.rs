@@ -1,4 +1,4 @@
-//! Which record belongs to which opcode, for requests and for responses.
+//! The mapping from opcodes to request and response records.
 
 use bytes::{Bytes, BytesMut};
 
@@ -21,17 +21,19 @@ macro_rules! bodies {
         #[non_exhaustive]
         pub enum $name<'a> {
             $($(#[$doc])* $variant($record),)*
-            /// The opcode has no body.
+            /// The empty body of an operation that has no record.
             Empty,
-            /// An opcode this crate does not know, with the bytes of its body as they came.
+            /// The raw body of an operation with an unknown opcode.
             Unknown(Bytes),
         }
 
         impl<'a> $name<'a> {
-            /// Reads the record that belongs to `op`. Bytes after it are left unread, as servers leave them.
+            /// Decodes the body for opcode `op`.
+            ///
+            /// Trailing bytes are left unread, matching the behavior of ZooKeeper servers.
             ///
             /// # Errors
-            /// When the bytes do not form that record.
+            /// Fails if the body is truncated or malformed.
             pub fn decode(op: OpCode, reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
                 Ok(match op {
                     $($(OpCode::$op)|+ => Self::$variant(Decode::decode(reader)?),)*
@@ -54,7 +56,9 @@ macro_rules! bodies {
 }
 
 bodies! {
-    /// A request's body. Several opcodes share a shape, so the opcode travels beside it.
+    /// The body of a request.
+    ///
+    /// Several opcodes share a record type, so the variant alone does not identify the operation.
     ///
     /// ```
     /// use bytes::{Bytes, BytesMut};
@@ -69,74 +73,76 @@ bodies! {
     /// let frame = frame.freeze();
     /// let mut reader = Reader::new(&frame, "Request");
     /// let header = RequestHeader::decode(&mut reader)?;
-    /// let Request::PathWatch(read) = Request::decode(header.op, &mut reader)? else { unreachable!() };
-    /// assert_eq!(read.path.as_str(), Some("/a"));
+    /// let request = Request::decode(header.op, &mut reader)?;
+    /// let Request::PathWatch(get_data) = request else { unreachable!() };
+    /// assert_eq!(get_data.path.as_str(), Some("/a"));
     /// # Ok::<(), zk_proto::DecodeError>(())
     /// ```
     Request {
-        /// create, create2, createContainer.
+        /// A `create`, `create2` or `createContainer` request.
         Create(CREATE | CREATE2 | CREATE_CONTAINER, CreateRequest<'a>);
-        /// createTTL.
+        /// A `createTTL` request.
         CreateTtl(CREATE_TTL, CreateTtlRequest<'a>);
-        /// delete.
+        /// A `delete` request.
         Delete(DELETE, DeleteRequest<'a>);
-        /// exists, getData, getChildren, getChildren2.
+        /// An `exists`, `getData`, `getChildren` or `getChildren2` request.
         PathWatch(EXISTS | GET_DATA | GET_CHILDREN | GET_CHILDREN2, PathWatchRequest<'a>);
-        /// getACL, sync, getEphemerals, getAllChildrenNumber, and deleteContainer.
+        /// A `getACL`, `sync`, `getEphemerals`, `getAllChildrenNumber` or `deleteContainer`
+        /// request.
         Path(GET_ACL | SYNC | GET_EPHEMERALS | GET_ALL_CHILDREN_NUMBER | DELETE_CONTAINER, PathRequest<'a>);
-        /// setData.
+        /// A `setData` request.
         SetData(SET_DATA, SetDataRequest<'a>);
-        /// setACL.
+        /// A `setACL` request.
         SetAcl(SET_ACL, SetAclRequest<'a>);
-        /// check.
+        /// A `check` request.
         Check(CHECK, CheckVersionRequest<'a>);
-        /// multi, multiRead.
+        /// A `multi` or `multiRead` request.
         Multi(MULTI | MULTI_READ, MultiRequest<'a>);
-        /// reconfig.
+        /// A `reconfig` request.
         Reconfig(RECONFIG, ReconfigRequest<'a>);
-        /// checkWatches, removeWatches.
+        /// A `checkWatches` or `removeWatches` request.
         WatcherType(CHECK_WATCHES | REMOVE_WATCHES, WatcherTypeRequest<'a>);
-        /// auth.
+        /// An `auth` request.
         Auth(AUTH, AuthPacket<'a>);
-        /// setWatches.
+        /// A `setWatches` request.
         SetWatches(SET_WATCHES, SetWatches<'a>);
-        /// setWatches2.
+        /// A `setWatches2` request.
         SetWatches2(SET_WATCHES2, SetWatches2<'a>);
-        /// sasl.
+        /// A `sasl` request.
         Sasl(SASL, SaslRequest);
-        /// addWatch.
+        /// An `addWatch` request.
         AddWatch(ADD_WATCH, AddWatchRequest<'a>);
     } empty { PING CLOSE_SESSION WHO_AM_I }
 }
 
 bodies! {
-    /// A successful reply's body, by the opcode of its request.
+    /// The body of a successful reply, whose type depends on the request's opcode.
     Response {
-        /// create, sync.
+        /// The reply to `create` or `sync`.
         Path(CREATE | SYNC, PathResponse<'a>);
-        /// create2, createContainer, createTTL.
+        /// The reply to `create2`, `createContainer` or `createTTL`.
         Create(CREATE2 | CREATE_CONTAINER | CREATE_TTL, CreateResponse<'a>);
-        /// exists, setData, setACL.
+        /// The reply to `exists`, `setData` or `setACL`.
         Stat(EXISTS | SET_DATA | SET_ACL, StatResponse);
-        /// getData, reconfig.
+        /// The reply to `getData` or `reconfig`.
         Data(GET_DATA | RECONFIG, GetDataResponse);
-        /// getACL.
+        /// The reply to `getACL`.
         Acl(GET_ACL, AclResponse);
-        /// getChildren.
+        /// The reply to `getChildren`.
         Children(GET_CHILDREN, ChildrenResponse<'a>);
-        /// getChildren2.
+        /// The reply to `getChildren2`.
         Children2(GET_CHILDREN2, Children2Response<'a>);
-        /// multi, multiRead.
+        /// The reply to `multi` or `multiRead`.
         Multi(MULTI | MULTI_READ, MultiResponse<'a>);
-        /// sasl.
+        /// The reply to `sasl`.
         Sasl(SASL, SaslResponse);
-        /// getEphemerals.
+        /// The reply to `getEphemerals`.
         Ephemerals(GET_EPHEMERALS, EphemeralsResponse<'a>);
-        /// getAllChildrenNumber.
+        /// The reply to `getAllChildrenNumber`.
         Total(GET_ALL_CHILDREN_NUMBER, TotalResponse);
-        /// addWatch.
+        /// The reply to `addWatch`.
         Error(ADD_WATCH, ErrorResponse);
-        /// whoAmI.
+        /// The reply to `whoAmI`.
         WhoAmI(WHO_AM_I, WhoAmIResponse<'a>);
     } empty { DELETE PING CHECK_WATCHES REMOVE_WATCHES AUTH SET_WATCHES SET_WATCHES2 CLOSE_SESSION DELETE_CONTAINER CHECK }
 }

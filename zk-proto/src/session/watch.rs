@@ -1,4 +1,4 @@
-//! Records that set, restore, check and remove watches, and the events that servers send for them.
+//! Watch events and the requests that add, restore, check and remove watches.
 
 use std::fmt;
 
@@ -9,65 +9,70 @@ use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Field, Reader, Ustring, record};
 
 record! {
-    /// Registers one-shot watches again after a reconnect.
+    /// A request to re-register one-shot watches after a reconnect.
     pub struct SetWatches<'a> {
-        /// The highest zxid the client saw in a reply: changes after it yield events at once.
+        /// The highest zxid the client has seen in a reply.
+        ///
+        /// Watches on nodes that changed after this zxid fire immediately.
         pub relative_zxid: Zxid,
-        /// Paths with a data watch.
+        /// The paths with a data watch.
         pub data_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with an exists watch set while the node was absent.
+        /// The paths with an exists watch that was set while the node did not exist.
         pub exist_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with a child watch.
+        /// The paths with a child watch.
         pub child_watches: Option<Vec<Ustring<'a>>>,
     }
 }
 
 record! {
-    /// Registers watches again, persistent ones included.
+    /// A request to re-register one-shot and persistent watches after a reconnect.
     pub struct SetWatches2<'a> {
-        /// The highest zxid the client saw in a reply: changes after it yield events at once.
+        /// The highest zxid the client has seen in a reply.
+        ///
+        /// One-shot watches on nodes that changed after this zxid fire immediately.
         pub relative_zxid: Zxid,
-        /// Paths with a data watch.
+        /// The paths with a data watch.
         pub data_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with an exists watch set while the node was absent.
+        /// The paths with an exists watch that was set while the node did not exist.
         pub exist_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with a child watch.
+        /// The paths with a child watch.
         pub child_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with a persistent watch. No event tells what changed during the gap.
+        /// The paths with a persistent watch. Events missed while disconnected are not replayed.
         pub persistent_watches: Option<Vec<Ustring<'a>>>,
-        /// Paths with a persistent recursive watch. No event tells what changed during the gap.
+        /// The paths with a persistent recursive watch. Events missed while disconnected are not
+        /// replayed.
         pub persistent_recursive_watches: Option<Vec<Ustring<'a>>>,
     }
 }
 
 record! {
-    /// Registers a persistent watch.
+    /// A request to register a persistent watch.
     pub struct AddWatchRequest<'a> {
-        /// Where; the node need not exist.
+        /// The path to watch. The node does not need to exist.
         pub path: Ustring<'a>,
-        /// Which kind.
+        /// The kind of persistent watch.
         pub mode: AddWatchMode,
     }
 }
 
 record! {
-    /// Asks for watches of one type at one path: checkWatches and removeWatches.
+    /// A `checkWatches` or `removeWatches` request.
     pub struct WatcherTypeRequest<'a> {
-        /// Where.
+        /// The watched path.
         pub path: Ustring<'a>,
-        /// Of which type.
+        /// The type of watch to check or remove.
         pub watcher_type: WatcherType,
     }
 }
 
 record! {
-    /// What happened, in a frame whose header has the xid −1.
+    /// A watch event, sent with [`Xid::NOTIFICATION`](crate::Xid::NOTIFICATION) in its header.
     pub struct WatcherEvent<'a> {
-        /// What.
+        /// The type of event.
         pub event_type: EventType,
-        /// The connection's state; 3 (SyncConnected) from a healthy server.
+        /// The connection state, which is `SYNC_CONNECTED` (3) from a healthy server.
         pub state: KeeperState,
-        /// Where, without any chroot.
+        /// The node's absolute path on the server, not relative to the client's chroot.
         pub path: Ustring<'a>,
     }
 }
@@ -96,35 +101,35 @@ macro_rules! open_enum {
 }
 
 open_enum! {
-    /// Kinds of persistent watch.
+    /// The kind of persistent watch to register.
     AddWatchMode {
-        /// Events of the node itself and of its list of children.
+        /// Watches the node and its list of children.
         PERSISTENT = 0;
-        /// Events of the node and all its descendants.
+        /// Watches the node and all of its descendants.
         PERSISTENT_RECURSIVE = 1;
     }
 }
 
 open_enum! {
-    /// Kinds of watch, to check for and to remove.
+    /// The type of watch to check or remove.
     WatcherType {
         /// Child watches.
         CHILDREN = 1;
-        /// Data watches, exists watches included.
+        /// Data watches, including exists watches.
         DATA = 2;
-        /// All watches at the path.
+        /// All watches on the path.
         ANY = 3;
-        /// Persistent watches; since 3.9.
+        /// Persistent watches. Requires ZooKeeper 3.9 or later.
         PERSISTENT = 4;
-        /// Persistent recursive watches; since 3.9.
+        /// Persistent recursive watches. Requires ZooKeeper 3.9 or later.
         PERSISTENT_RECURSIVE = 5;
     }
 }
 
 open_enum! {
-    /// What an event tells.
+    /// The type of a watch event.
     EventType {
-        /// Nothing of a node: the connection's state changed. Made by clients.
+        /// The connection state changed; no node is involved. Generated by the client.
         NONE = -1;
         /// The node was created.
         NODE_CREATED = 1;
@@ -134,31 +139,31 @@ open_enum! {
         NODE_DATA_CHANGED = 3;
         /// A child was created or deleted.
         NODE_CHILDREN_CHANGED = 4;
-        /// A data watch was removed. Made by clients.
+        /// A data watch was removed. Generated by the client.
         DATA_WATCH_REMOVED = 5;
-        /// A child watch was removed. Made by clients.
+        /// A child watch was removed. Generated by the client.
         CHILD_WATCH_REMOVED = 6;
-        /// A persistent watch was removed. Made by clients.
+        /// A persistent watch was removed. Generated by the client.
         PERSISTENT_WATCH_REMOVED = 7;
     }
 }
 
 open_enum! {
-    /// The state of a connection, as events carry it.
+    /// The connection state reported in a watch event.
     KeeperState {
-        /// Not connected.
+        /// The client is not connected to any server.
         DISCONNECTED = 0;
-        /// Connected to a server that is part of a quorum.
+        /// The client is connected to a server that is part of a quorum.
         SYNC_CONNECTED = 3;
-        /// The identity was refused.
+        /// Authentication failed.
         AUTH_FAILED = 4;
-        /// Connected to a read-only server.
+        /// The client is connected to a read-only server.
         CONNECTED_READ_ONLY = 5;
-        /// SASL is through.
+        /// SASL authentication succeeded.
         SASL_AUTHENTICATED = 6;
-        /// Closed by the user.
+        /// The application closed the client.
         CLOSED = 7;
-        /// The session is over.
+        /// The session has expired.
         EXPIRED = -112;
     }
 }

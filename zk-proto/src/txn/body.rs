@@ -1,5 +1,7 @@
-//! The body of each type of transaction. It holds results, not requests (the new version, not "one more"), so that
-//! applying it twice does no harm.
+//! Transaction bodies.
+//!
+//! A transaction records the outcome of a request (the new version, for example, rather than an
+//! increment), so applying it is idempotent.
 
 use std::ops::Range;
 
@@ -13,90 +15,94 @@ use crate::jute::{
 };
 
 record! {
-    /// A new container: a create without the ephemeral flag.
+    /// A transaction that creates a container node.
+    ///
+    /// It has the same layout as [`CreateTxn`], without the `ephemeral` flag.
     pub struct CreateContainerTxn<'a> {
-        /// The node's final path.
+        /// The path of the new node.
         pub path: Ustring<'a>,
-        /// Its data; null is kept apart from empty.
+        /// The node's data. Null is distinct from empty.
         pub data: Option<Bytes>,
-        /// Its ACL, with `auth` already resolved.
+        /// The node's ACL, with `auth` entries already expanded.
         pub acl: Option<Vec<Acl>>,
-        /// The parent's stored count of child creations after this one.
+        /// The parent's stored `cversion` (its count of child creations) after this transaction.
         pub parent_cversion: i32,
     }
 }
 
 record! {
-    /// A new node with a time to live.
+    /// A transaction that creates a TTL node.
     pub struct CreateTtlTxn<'a> {
-        /// The node's final path.
+        /// The path of the new node, including any sequence number.
         pub path: Ustring<'a>,
-        /// Its data.
+        /// The node's data.
         pub data: Option<Bytes>,
-        /// Its ACL.
+        /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The parent's stored count of child creations after this one.
+        /// The parent's stored `cversion` (its count of child creations) after this transaction.
         pub parent_cversion: i32,
-        /// Time to live in milliseconds.
+        /// The TTL in milliseconds.
         pub ttl: i64,
     }
 }
 
 record! {
-    /// A deleted node.
+    /// A transaction that deletes a node.
     pub struct DeleteTxn<'a> {
-        /// Its path.
+        /// The node's path.
         pub path: Ustring<'a>,
     }
 }
 
 record! {
-    /// A node's new data.
+    /// A transaction that sets a node's data.
     pub struct SetDataTxn<'a> {
-        /// Its path.
+        /// The node's path.
         pub path: Ustring<'a>,
-        /// The data.
+        /// The new data.
         pub data: Option<Bytes>,
-        /// The version it has from now on.
+        /// The node's data version after this transaction.
         pub version: i32,
     }
 }
 
 record! {
-    /// A node's new ACL.
+    /// A transaction that sets a node's ACL.
     pub struct SetAclTxn<'a> {
-        /// Its path.
+        /// The node's path.
         pub path: Ustring<'a>,
-        /// The ACL.
+        /// The new ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The ACL version it has from now on.
+        /// The node's ACL version after this transaction.
         pub version: i32,
     }
 }
 
 record! {
-    /// A version that was asserted in a multi.
+    /// A version check that passed as part of a multi.
     pub struct CheckTxn<'a> {
         /// The node's path.
         pub path: Ustring<'a>,
-        /// The asserted version.
+        /// The version that was checked.
         pub version: i32,
     }
 }
 
-/// A new persistent or ephemeral node.
+/// A transaction that creates a persistent or ephemeral node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CreateTxn<'a> {
-    /// The node's final path.
+    /// The path of the new node, including any sequence number.
     pub path: Ustring<'a>,
-    /// Its data; null is kept apart from empty.
+    /// The node's data. Null is distinct from empty.
     pub data: Option<Bytes>,
-    /// Its ACL, with `auth` already resolved.
+    /// The node's ACL, with `auth` entries already expanded.
     pub acl: Option<Vec<Acl>>,
-    /// Whether it belongs to the session of the header.
+    /// Whether the node is ephemeral, owned by the session in the transaction header.
     pub ephemeral: bool,
-    /// The parent's stored count of child creations after this one. `None` in logs of old releases, which left the
-    /// field out: then one more than before.
+    /// The parent's stored `cversion` (its count of child creations) after this transaction.
+    ///
+    /// Logs from old releases omit this field. `None` means that the parent's `cversion` increases
+    /// by one.
     pub parent_cversion: Option<i32>,
 }
 
@@ -108,7 +114,8 @@ impl<'a> Decode<'a> for CreateTxn<'a> {
             data: reader.buffer("data")?,
             acl: Acl::read_vector(reader, "acl")?,
             ephemeral: reader.boolean("ephemeral")?,
-            // The old record ends here. Java tells the two apart by the end of the bytes, and so do we.
+            // The legacy record ends here. Like Apache ZooKeeper, detect it by reaching the end of
+            // the input.
             parent_cversion: match reader.remaining() {
                 0 => None,
                 _ => Some(reader.int("parentCVersion")?),
@@ -131,48 +138,50 @@ impl Encode for CreateTxn<'_> {
     }
 }
 
-/// A transaction's body.
+/// The body of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Txn<'a> {
-    /// A new session, with its timeout in milliseconds.
+    /// Creates a session.
     CreateSession {
-        /// Milliseconds.
+        /// The session timeout in milliseconds.
         timeout: i32,
     },
-    /// The end of a session. `paths` are the ephemeral nodes to delete; `None` (from old releases) means all it owns.
+    /// Closes a session and deletes its ephemeral nodes.
     CloseSession {
-        /// Full paths.
+        /// The full paths of the ephemeral nodes to delete.
+        ///
+        /// Old releases omit the list. `None` means every node that the session owns.
         paths: Option<Vec<Ustring<'a>>>,
     },
-    /// A new node, logged as type 1.
+    /// Creates a node; logged as type 1 (`create`).
     Create(CreateTxn<'a>),
-    /// A new node, logged as type 15.
+    /// Creates a node; logged as type 15 (`create2`).
     Create2(CreateTxn<'a>),
-    /// A new container.
+    /// Creates a container node.
     CreateContainer(CreateContainerTxn<'a>),
-    /// A new node with a time to live.
+    /// Creates a TTL node.
     CreateTtl(CreateTtlTxn<'a>),
-    /// A deleted node.
+    /// Deletes a node.
     Delete(DeleteTxn<'a>),
-    /// A deleted container or TTL node.
+    /// Deletes a container or TTL node.
     DeleteContainer(DeleteTxn<'a>),
-    /// New data.
+    /// Sets a node's data.
     SetData(SetDataTxn<'a>),
-    /// A new membership.
+    /// Changes the ensemble's membership.
     Reconfig(SetDataTxn<'a>),
-    /// A new ACL.
+    /// Sets a node's ACL.
     SetAcl(SetAclTxn<'a>),
-    /// An asserted version; only inside a multi.
+    /// Records a version check. Appears only inside a multi.
     Check(CheckTxn<'a>),
-    /// Several of these as one. Never nested.
+    /// Applies several transactions atomically. Multis cannot be nested.
     Multi(Vec<Self>),
-    /// A request that failed; it changes nothing but takes a place in history.
+    /// Records a failed request, which consumes a zxid but changes no state.
     Error(ErrorCode),
 }
 
 impl<'a> Txn<'a> {
-    /// The type, as headers and multis carry it.
+    /// Returns the transaction type, as stored in the header or in an enclosing multi.
     #[must_use]
     pub fn op(&self) -> OpCode {
         match self {
@@ -193,8 +202,10 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Where a node's data stands in the encoded record; `None` without data. For whoever encoded it and will need the data
-    /// again: these bytes are it.
+    /// Returns the byte range of the node data within the encoded body.
+    ///
+    /// This lets the caller reuse that part of the encoded buffer as the node's data. Returns
+    /// `None` if the transaction has no data.
     #[must_use]
     pub fn data_range(&self) -> Option<Range<usize>> {
         let (path, data) = match self {
@@ -204,22 +215,22 @@ impl<'a> Txn<'a> {
             Self::SetData(txn) | Self::Reconfig(txn) => (&txn.path, &txn.data),
             _ => return None,
         };
-        // All of these begin with the path and the data, each behind its length.
+        // Each of these records starts with a length-prefixed path and length-prefixed data.
         let start = 4 + path.or_empty().len() + 4;
         data.as_ref().map(|data| start..start + data.len())
     }
 
-    /// Reads the body of a transaction of type `op`.
+    /// Decodes the body of a transaction of type `op`.
     ///
     /// # Errors
-    /// When the bytes do not form it, or the type is unknown.
+    /// Fails if the body is truncated or malformed, or if the type is unknown.
     pub fn decode(op: OpCode, reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(match op {
             OpCode::CREATE_SESSION => Self::CreateSession {
                 timeout: reader.int("timeOut")?,
             },
             OpCode::CLOSE_SESSION => Self::CloseSession {
-                // The body may be absent, with or without a digest behind it.
+                // The body may be absent, in which case either nothing or only a digest remains.
                 paths: match reader.remaining() {
                     0 | super::TxnDigest::LENGTH => decode_optional_paths_to_delete(reader)?,
                     _ => decode_paths_to_delete(reader)?.or_else(|| Some(Vec::new())),
@@ -234,7 +245,7 @@ impl<'a> Txn<'a> {
         })
     }
 
-    /// The types that may stand in a multi.
+    /// Decodes the transaction types that may appear inside a multi.
     fn decode_single(op: OpCode, reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(match op {
             OpCode::CREATE => Self::Create(Decode::decode(reader)?),
@@ -252,7 +263,8 @@ impl<'a> Txn<'a> {
         })
     }
 
-    /// A transaction of a multi: its type, and its record as a buffer of its own, so that a multi cannot nest.
+    /// Decodes one element of a multi: a type followed by a length-prefixed body. Nested multis are
+    /// rejected.
     fn decode_nested(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let op = OpCode(reader.int("type")?);
         let length = reader.int("data")?;
@@ -268,8 +280,10 @@ impl<'a> Txn<'a> {
     }
 }
 
-/// What follows a closeSession without a body is nothing, or a digest. A body of exactly a digest's length is told apart
-/// by its start: a digest begins with its version (2), a list of two paths in 12 bytes would be two empty strings.
+/// Decodes a `closeSession` body when the remaining input is empty or exactly the size of a digest.
+///
+/// Twelve bytes could be either a digest or a path list. A digest starts with its version (2),
+/// whereas a 12-byte list with a count of 2 would hold two empty paths, which are invalid.
 fn decode_optional_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
@@ -284,8 +298,10 @@ fn decode_optional_paths_to_delete<'a>(
     decode_paths_to_delete(reader)
 }
 
-/// The paths of a session's ephemeral nodes. No node's path is empty or missing; if one were let in here, a list of two
-/// such would be encoded as something that is read back as a digest.
+/// Decodes the paths of a closing session's ephemeral nodes.
+///
+/// Empty and null paths are rejected: no node has such a path, and a list of two would re-encode to
+/// bytes that decode as a digest.
 fn decode_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
@@ -317,7 +333,8 @@ impl Encode for Txn<'_> {
             Self::Check(txn) => txn.encode(out),
             Self::Multi(txns) => put_vector(out, Some(txns), |out, txn| {
                 put_int(out, txn.op().0);
-                // The record is a buffer of its own; its length is known once it is written.
+                // The body is a length-prefixed buffer whose length is known only after encoding
+                // it.
                 let mark = crate::frame::begin_frame(out);
                 txn.encode(out);
                 crate::frame::end_frame(out, mark);

@@ -1,63 +1,64 @@
-//! The header and the digest of a transaction, and the header of a log or snapshot file.
+//! Transaction headers and digests, and the header of log and snapshot files.
 
 use crate::code::OpCode;
 use crate::ids::{SessionId, Xid, Zxid};
 use crate::jute::record;
 
 record! {
-    /// Who asked for a transaction, and where it stands in history (32 bytes).
+    /// The header of a transaction, which identifies its originating request and zxid (32 bytes).
     #[derive(Copy, Hash)]
     pub struct TxnHeader {
-        /// The session that asked for it.
+        /// The session that sent the request.
         pub client_id: SessionId,
-        /// The session's number for the request.
+        /// The xid of the request.
         pub cxid: Xid,
-        /// Its place in history.
+        /// The transaction's zxid.
         pub zxid: Zxid,
-        /// The leader's wall clock when it was prepared, in milliseconds since the Unix epoch.
+        /// The leader's wall-clock time when it prepared the transaction, in milliseconds since the
+        /// Unix epoch.
         pub time: i64,
-        /// Its type.
+        /// The transaction type.
         pub op: OpCode,
     }
 }
 
 record! {
-    /// The digest of the tree after a transaction.
+    /// The digest of the data tree after a transaction has been applied.
     #[derive(Copy, Hash)]
     pub struct TxnDigest {
-        /// The digest's version: 2.
+        /// The digest format version, currently 2.
         pub version: i32,
-        /// Sum of the digests of all nodes.
+        /// The sum of all node digests.
         pub tree_digest: i64,
     }
 }
 
 impl TxnDigest {
-    /// The digest version this crate speaks of.
+    /// The digest format version that this crate supports.
     pub const VERSION: i32 = 2;
-    /// Bytes of an encoded digest.
+    /// The encoded size of a digest in bytes.
     pub const LENGTH: usize = 12;
 }
 
 record! {
-    /// At the start of every log and snapshot file (16 bytes).
+    /// The header of every transaction log and snapshot file (16 bytes).
     #[derive(Copy, Hash)]
     pub struct FileHeader {
-        /// Which kind of file.
+        /// The magic number that identifies the file type.
         pub magic: i32,
-        /// 2. Written, and not checked by readers.
+        /// The format version, always written as 2. Readers do not check it.
         pub version: i32,
-        /// 0 in logs, −1 in snapshots. Not checked by readers.
+        /// The database id: 0 in logs and -1 in snapshots. Readers do not check it.
         pub dbid: i64,
     }
 }
 
 impl FileHeader {
-    /// Bytes of an encoded header.
+    /// The encoded size of a file header in bytes.
     pub const LENGTH: usize = 16;
-    /// `ZKLG`: a transaction log.
+    /// The magic number of a transaction log, `ZKLG`.
     pub const LOG_MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");
-    /// `ZKSN`: a snapshot.
+    /// The magic number of a snapshot, `ZKSN`.
     pub const SNAPSHOT_MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 
     /// The header of a transaction log.

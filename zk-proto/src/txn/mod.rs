@@ -1,8 +1,7 @@
-//! What servers write to disk and send each other: transactions with their headers and digests, and the records of
-//! snapshots.
+//! Transaction and snapshot records, as stored on disk and replicated between servers.
 //!
-//! The payload of a log entry and the data of a proposal are the same bytes: a [`TxnHeader`], the transaction's record,
-//! and an optional [`TxnDigest`].
+//! Log entries and proposals have the same payload: a [`TxnHeader`], the transaction body and an
+//! optional [`TxnDigest`].
 
 mod body;
 mod header;
@@ -19,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use crate::error::DecodeError;
 use crate::jute::{Decode, Encode, Reader};
 
-/// Appends a transaction as logs and proposals hold it.
+/// Appends a transaction in the format used by log entries and proposals.
 pub fn encode_txn(
     header: &TxnHeader,
     txn: &Txn<'_>,
@@ -33,7 +32,9 @@ pub fn encode_txn(
     }
 }
 
-/// Reads a transaction as logs and proposals hold it. Strings borrow from `payload`, buffers share its memory.
+/// Decodes a transaction from the payload of a log entry or proposal.
+///
+/// Strings borrow from `payload`, and buffers share its memory.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -51,12 +52,13 @@ pub fn encode_txn(
 /// ```
 ///
 /// # Errors
-/// When the bytes are not a transaction of a known type.
+/// Fails if the payload is truncated or malformed, or if the transaction type is unknown.
 pub fn decode_txn(payload: &Bytes) -> Result<(TxnHeader, Txn<'_>, Option<TxnDigest>), DecodeError> {
     let mut reader = Reader::new(payload, "Txn");
     let header = TxnHeader::decode(&mut reader)?;
     let txn = Txn::decode(header.op, &mut reader)?;
-    // Releases before 3.6 wrote no digest, and error transactions have none; Java asks for 12 bytes in the same way.
+    // Error transactions and those written by releases before 3.6 have no digest. Like Apache
+    // ZooKeeper, read one only if at least 12 bytes remain.
     let digest = if reader.remaining() >= TxnDigest::LENGTH {
         Some(TxnDigest::decode(&mut reader)?)
     } else {

@@ -1,4 +1,4 @@
-//! The records of a snapshot, in the order in which they stand in it: sessions, ACLs, nodes, digest.
+//! Snapshot records, in file order: sessions, ACLs, nodes and the digest.
 
 use bytes::Bytes;
 
@@ -8,49 +8,53 @@ use crate::jute::{Ustring, record};
 use crate::stat::StatPersisted;
 
 record! {
-    /// A live session.
+    /// An entry in a snapshot's session table.
     #[derive(Copy, Hash)]
     pub struct SessionEntry {
-        /// Its id.
+        /// The session id.
         pub id: SessionId,
-        /// Its timeout in milliseconds.
+        /// The session timeout in milliseconds.
         pub timeout: i32,
     }
 }
 
 record! {
-    /// An ACL list and the number nodes refer to it by.
+    /// An entry in a snapshot's ACL table, which nodes reference by id.
     pub struct AclEntry {
-        /// The number. −1 is never listed: it stands for everything to everyone.
+        /// The ACL id. The id -1 stands for `OPEN_ACL_UNSAFE` and never appears in the table.
         pub id: i64,
-        /// The list.
+        /// The ACL.
         pub acl: Option<Vec<Acl>>,
     }
 }
 
 record! {
-    /// A node. The root's path is empty; a parent comes before its children; the path `/` ends the tree.
+    /// A node in a snapshot.
+    ///
+    /// Parents precede their children. The root has an empty path, and the path `/` marks the end
+    /// of the tree.
     pub struct NodeEntry<'a> {
-        /// Its full path.
+        /// The node's full path.
         pub path: Ustring<'a>,
-        /// Its data.
+        /// The node's data.
         pub data: Option<Bytes>,
-        /// The number of its ACL list.
+        /// The id of the node's ACL in the ACL table.
         pub acl_id: i64,
-        /// Its metadata.
+        /// The node's metadata.
         pub stat: StatPersisted,
     }
 }
 
 record! {
-    /// The tree's digest when the snapshot was complete.
+    /// The digest of the data tree at the time the snapshot finished.
     #[derive(Copy, Hash)]
     pub struct SnapshotDigest {
-        /// The last transaction applied when the digest was taken; 0 for none.
+        /// The zxid of the last transaction applied when the digest was taken, or 0 if there is
+        /// none.
         pub zxid: Zxid,
-        /// The digest's version: 2.
+        /// The digest format version, currently 2.
         pub version: i32,
-        /// Sum of the digests of all nodes.
+        /// The sum of all node digests.
         pub digest: i64,
     }
 }

@@ -1,12 +1,13 @@
-//! Replays the fuzz corpus as an ordinary test, and each of its inputs cut short at every byte and with every bit
-//! flipped.
+//! Regression tests that replay the fuzz corpus, including every truncation and single-bit flip of
+//! each input.
 
 #[path = "../support/entry_points.rs"]
 mod entry_points;
 
 use std::path::Path;
 
-/// Each input of an entry point's corpus. The folder must not be empty: a corpus that is gone must not pass for clean.
+/// Loads the corpus of an entry point. Panics if it is empty, so that a missing corpus cannot make
+/// the tests pass vacuously.
 fn load_corpus(entry_point: &str) -> Vec<(String, Vec<u8>)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz/corpus")
@@ -17,7 +18,11 @@ fn load_corpus(entry_point: &str) -> Vec<(String, Vec<u8>)> {
         .map(|path| (path.display().to_string(), std::fs::read(&path).unwrap()))
         .collect();
     inputs.sort();
-    assert!(!inputs.is_empty(), "{} is empty", dir.display());
+    assert!(
+        !inputs.is_empty(),
+        "corpus directory {} is empty",
+        dir.display()
+    );
     inputs
 }
 

@@ -1,5 +1,7 @@
-//! Frames captured from Apache ZooKeeper 3.8.0 and 3.9.3 must decode to their known meaning and encode back to the same
-//! bytes. `tests/data/golden-frames.jsonl` holds one frame a line, with its meaning.
+//! Golden tests for client protocol frames captured from Apache ZooKeeper 3.8.0 and 3.9.3.
+//!
+//! Each line of `tests/data/golden-frames.jsonl` holds a frame and its expected fields. Every frame
+//! must decode to those fields and re-encode to the same bytes.
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value, json};
 use zk_proto::jute::{Decode, Encode, Reader, Ustring};
@@ -8,8 +10,11 @@ use zk_proto::{Acl, OpCode, Stat};
 
 const FRAMES: &str = include_str!("../data/golden-frames.jsonl");
 
-/// Frames that servers answered with MARSHALLINGERROR because their bytes or their operations do not fit: the codec must
-/// refuse these. The others of that name are well formed and refused for what they say (a null path, a bad mode).
+/// Requests that the decoder must reject because they are truncated or contain an invalid
+/// operation.
+///
+/// The other captured MARSHALLINGERROR requests are well formed; the server rejected them for their
+/// content, such as a null path or an invalid mode.
 const MALFORMED: &[&str] = &[
     "create/MARSHALLINGERROR-truncated-body/request",
     "multiRead/MARSHALLINGERROR-bad-op/request",
@@ -104,7 +109,7 @@ fn multi_request_json(multi: &MultiRequest<'_>) -> Value {
                 MultiOp::SetData(record) => set_data_json(record),
                 MultiOp::Check(record) => path_version_json(&record.path, record.version),
                 MultiOp::GetData(record) | MultiOp::GetChildren(record) => path_watch_json(record),
-                other => panic!("no meaning written down for {other:?}"),
+                other => panic!("no JSON mapping for {other:?}"),
             };
             with_header(body, multi_header_json(op.op().0, false, -1))
         })
@@ -137,7 +142,7 @@ fn multi_response_json(multi: &MultiResponse<'_>) -> Value {
                     (8, 0, json!({"children": ustrings_json(children)}))
                 }
                 MultiResult::Error(err) => (-1, err.0, json!({"err": err.0})),
-                other => panic!("no meaning written down for {other:?}"),
+                other => panic!("no JSON mapping for {other:?}"),
             };
             with_header(body, multi_header_json(op, false, err))
         })
@@ -188,7 +193,7 @@ fn request_body_json(op: OpCode, request: &Request<'_>) -> Value {
         }
         Request::Empty => Value::Null,
         Request::Unknown(bytes) if bytes.is_empty() => Value::Null,
-        other => panic!("no meaning written down for {other:?}"),
+        other => panic!("no JSON mapping for {other:?}"),
     }
 }
 
@@ -220,11 +225,12 @@ fn response_body_json(response: &Response<'_>) -> Value {
             })})
         }
         Response::Empty => Value::Null,
-        other => panic!("no meaning written down for {other:?}"),
+        other => panic!("no JSON mapping for {other:?}"),
     }
 }
 
-/// The opcode a line speaks of: a reply does not carry it.
+/// Looks up an opcode by its Java name. Replies do not carry their opcode, so the golden file names
+/// it.
 fn opcode_by_name(name: &str) -> OpCode {
     (-11..=107)
         .map(OpCode)
@@ -238,7 +244,8 @@ fn insert_non_null(map: &mut Map<String, Value>, key: &str, value: Value) {
     }
 }
 
-/// Decodes a frame's content by what kind it is said to be; gives its meaning and its bytes encoded again.
+/// Decodes a frame as the kind named in `expected`, and returns its fields as JSON along with the
+/// re-encoded bytes.
 fn decode(expected: &Value, frame: &Bytes) -> Result<(Value, BytesMut), zk_proto::DecodeError> {
     let mut reader = Reader::new(frame, "frame");
     let mut out = BytesMut::new();
@@ -336,11 +343,14 @@ fn captured_client_frames_decode_and_round_trip() {
             .decode(&mut received)
             .unwrap()
             .expect(name);
-        assert!(received.is_empty(), "{name}: bytes behind the frame");
+        assert!(
+            received.is_empty(),
+            "{name}: trailing bytes after the frame"
+        );
         if MALFORMED.iter().any(|malformed| name.ends_with(malformed)) {
             assert!(
                 decode(&line["meaning"], &frame).is_err(),
-                "{name} must be refused"
+                "{name}: malformed frame should fail to decode"
             );
             rejected += 1;
             continue;
@@ -350,13 +360,17 @@ fn captured_client_frames_decode_and_round_trip() {
         if line["meaning"].get("malformed").is_none() {
             assert_eq!(actual, line["meaning"], "{name}");
         }
-        assert_eq!(hex(&encoded), hex(&frame), "{name} does not encode back");
+        assert_eq!(
+            hex(&encoded),
+            hex(&frame),
+            "{name}: re-encoded bytes differ from the capture"
+        );
         checked += 1;
     }
-    println!("{checked} frames checked, {rejected} refused");
+    println!("{checked} frames checked, {rejected} rejected");
     assert_eq!(
         (checked + rejected, rejected),
         (570, 4),
-        "the capture has 570 frames, four of them malformed"
+        "the capture should have 570 frames, 4 of them malformed"
     );
 }

@@ -1,5 +1,7 @@
-//! What members of ensembles of Apache ZooKeeper 3.8.0 and 3.9.5 said to each other must decode to its known meaning and encode back to the
-//! same bytes. `tests/data/golden-quorum.jsonl` holds one frame a line, with its meaning.
+//! Golden tests for election and quorum traffic captured from Apache ZooKeeper 3.8.0 and 3.9.5.
+//!
+//! Each line of `tests/data/golden-quorum.jsonl` holds a frame and its expected fields. Every frame
+//! must decode to those fields and re-encode to the same bytes.
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value, json};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
@@ -21,10 +23,12 @@ fn hex(number: i64) -> Value {
     format!("{number:#x}").into()
 }
 
-/// The fields of `golden` that are compared; others describe the capture, or what other tests look at.
+/// Asserts that each entry of `fields` matches the golden record.
+///
+/// Other golden fields are ignored; they describe the capture or are checked by other tests.
 fn assert_fields(name: &str, golden: &Value, fields: Value) {
     let Value::Object(fields) = fields else {
-        unreachable!("fields have names")
+        unreachable!("`fields` is always a JSON object")
     };
     let golden: Map<_, _> = fields
         .keys()
@@ -74,7 +78,7 @@ fn check_notification(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     encoded
 }
 
-/// A transaction has the bytes that a log has.
+/// Checks that a transaction in a packet uses the same encoding as a log entry.
 fn check_txn(name: &str, bytes: &Bytes, golden: &Value) {
     let (header, txn, digest) = decode_txn(bytes).unwrap();
     assert_fields(
@@ -155,7 +159,7 @@ fn check_packet(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
         QuorumMessage::Revalidated(session, _) => {
             assert_fields(name, golden, json!({ "session": hex(session.0) }));
         }
-        QuorumMessage::Other(_) => panic!("{name} has a meaning"),
+        QuorumMessage::Other(_) => panic!("{name}: unrecognized packet type"),
         _ => {}
     }
     let mut encoded = BytesMut::new();
@@ -163,9 +167,10 @@ fn check_packet(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     encoded
 }
 
-/// The image behind a `SNAP`: the records of a snapshot file, up to the node `/`.
+/// Checks the snapshot that follows a SNAP packet: snapshot file records terminated by the path
+/// `/`.
 fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
-    let mut reader = Reader::new(frame, "image");
+    let mut reader = Reader::new(frame, "Snapshot");
     let sessions = reader.vector("sessions", SessionEntry::decode).unwrap();
     let acls = reader.vector("acls", AclEntry::decode).unwrap();
     let mut encoded = BytesMut::new();
@@ -192,7 +197,8 @@ fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     encoded
 }
 
-/// However the bytes come, what is cut out of them is the same, and packets that follow are left.
+/// The decoded records must not depend on how the input is chunked, and bytes after the snapshot
+/// must stay in the buffer.
 #[test]
 fn snapshot_decoder_finds_snapshot_end_at_any_chunk_size() {
     let mut snapshots = 0;
@@ -278,7 +284,7 @@ fn unknown_packet_types_and_extension_bytes_are_preserved() {
     let message = QuorumMessage::from_packet(&packet).unwrap();
     assert_eq!(message, QuorumMessage::Other(packet.clone()));
     assert_eq!(message.to_packet(), packet);
-    // Java ignores what a later release says behind the known fields, and so does this crate.
+    // Like Apache ZooKeeper, accept extra bytes that a newer release appends to the known fields.
     let info = LearnerInfo {
         id: ServerId(7),
         protocol: 0x1_0001,

@@ -1,4 +1,4 @@
-//! Tests of the wire format against captured frames, the fuzz corpus and random records.
+//! Wire format tests based on captured frames, the fuzz corpus and randomly generated records.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -1,4 +1,4 @@
-//! What is encoded must decode to the same value: `decode(encode(x)) == x` for random records of every type.
+//! Property tests that check `decode(encode(x)) == x` for randomly generated records.
 
 use std::borrow::Cow;
 
@@ -109,7 +109,7 @@ fn multi_response() -> impl Strategy<Value = MultiResponse<'static>> {
     vec(result, 0..6).prop_map(|results| MultiResponse { results })
 }
 
-/// A request with its opcode: several opcodes share a shape.
+/// Generates a request along with its opcode, because several opcodes share a record type.
 fn request() -> impl Strategy<Value = (OpCode, Request<'static>)> {
     let op = |op: OpCode| move |request| (op, request);
     prop_oneof![
@@ -184,7 +184,7 @@ fn request() -> impl Strategy<Value = (OpCode, Request<'static>)> {
             })
             .prop_map(op(OpCode::SET_WATCHES2)),
         (any::<i32>(), vec(any::<u8>(), 0..20))
-            .prop_filter("an opcode this crate does not know", |(op, _)| {
+            .prop_filter("opcode must be unknown", |(op, _)| {
                 OpCode(*op).name().is_none()
             })
             .prop_map(|(op, body)| (OpCode(op), Request::Unknown(body.into()))),
@@ -288,7 +288,7 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
 
 proptest! {
     #[test]
-    fn requests_survive((op, request) in request()) {
+    fn requests_round_trip((op, request) in request()) {
         let mut out = BytesMut::new();
         request.encode(&mut out);
         let out = out.freeze();
@@ -298,7 +298,7 @@ proptest! {
     }
 
     #[test]
-    fn responses_survive((op, response) in response()) {
+    fn responses_round_trip((op, response) in response()) {
         let mut out = BytesMut::new();
         response.encode(&mut out);
         let out = out.freeze();
@@ -308,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    fn transactions_survive_with_and_without_a_digest(
+    fn transactions_round_trip_with_and_without_digest(
         txn in txn(),
         client: i64,
         cxid: i32,
@@ -331,19 +331,20 @@ proptest! {
     }
 
     #[test]
-    fn node_data_is_never_copied(data in vec(any::<u8>(), 1..100)) {
+    fn decoding_does_not_copy_node_data(data in vec(any::<u8>(), 1..100)) {
         let mut out = BytesMut::new();
-        CreateRequest { path: "/a".into(), data: Some(data.into()), acl: None, flags: 0 }.encode(&mut out);
+        CreateRequest { path: "/a".into(), data: Some(data.into()), acl: None, flags: 0 }
+            .encode(&mut out);
         let frame = out.freeze();
-        let read = CreateRequest::decode(&mut Reader::new(&frame, "CreateRequest"))?;
+        let decoded = CreateRequest::decode(&mut Reader::new(&frame, "CreateRequest"))?;
         let range = frame.as_ptr_range();
-        prop_assert!(range.contains(&read.data.expect("it was written").as_ptr()));
+        prop_assert!(range.contains(&decoded.data.expect("data was encoded as non-null").as_ptr()));
     }
 }
 
 #[test]
 fn fs_m2_oversized_vector_count_fails_at_end_of_frame() {
-    // 2^31-1 strings announced in a frame that holds nine.
+    // The frame declares 2^31-1 strings but contains only nine.
     let mut frame = vec![0x7f, 0xff, 0xff, 0xff];
     frame.extend([0; 36]);
     let frame = Bytes::from(frame);

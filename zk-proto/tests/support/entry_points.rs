@@ -1,6 +1,7 @@
-//! Every function of the crate that takes bytes from outside, in one form: for the fuzz targets, for the replay of their
-//! corpus and for the corruption tests. None may panic, and whatever decodes must survive being encoded and decoded
-//! again.
+//! Entry points that feed untrusted bytes to the crate's decoders.
+//!
+//! They are shared by the fuzz targets and the corpus replay and corruption tests. No input may
+//! cause a panic, and any value that decodes must survive an encode/decode round trip.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::OpCode;
@@ -25,7 +26,7 @@ pub(crate) const ALL: &[(&str, EntryPoint)] = &[
     ("election", election),
 ];
 
-/// A byte stream cut into frames.
+/// Splits a byte stream into frames.
 pub(crate) fn frame(data: &[u8]) {
     let decoder = FrameDecoder::new(1 << 16);
     let mut buffer = BytesMut::from(data);
@@ -33,36 +34,38 @@ pub(crate) fn frame(data: &[u8]) {
     while let Ok(Some(frame)) = decoder.decode(&mut buffer) {
         total += frame.len() + 4;
     }
-    assert!(total <= data.len(), "more came out than went in");
+    assert!(
+        total <= data.len(),
+        "decoded frames are larger than the input"
+    );
 }
 
-/// What an encodable record looks like on the wire.
 fn encode_to_bytes(record: &impl Encode) -> Bytes {
     let mut out = BytesMut::new();
     record.encode(&mut out);
     out.freeze()
 }
 
-/// The two frames of a handshake.
+/// Decodes the input as a connect request and as a connect response.
 pub(crate) fn connect(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     if let Ok(record) = ConnectRequest::decode(&mut Reader::new(&bytes, "ConnectRequest")) {
         let out = encode_to_bytes(&record);
         assert_eq!(
             record,
-            ConnectRequest::decode(&mut Reader::new(&out, "again")).unwrap()
+            ConnectRequest::decode(&mut Reader::new(&out, "RoundTrip")).unwrap()
         );
     }
     if let Ok(record) = ConnectResponse::decode(&mut Reader::new(&bytes, "ConnectResponse")) {
         let out = encode_to_bytes(&record);
         assert_eq!(
             record,
-            ConnectResponse::decode(&mut Reader::new(&out, "again")).unwrap()
+            ConnectResponse::decode(&mut Reader::new(&out, "RoundTrip")).unwrap()
         );
     }
 }
 
-/// A frame from a client.
+/// Decodes a request frame.
 pub(crate) fn request(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut reader = Reader::new(&bytes, "Request");
@@ -73,11 +76,11 @@ pub(crate) fn request(data: &[u8]) {
         return;
     };
     let out = encode_to_bytes(&request);
-    let decoded = Request::decode(header.op, &mut Reader::new(&out, "again")).unwrap();
+    let decoded = Request::decode(header.op, &mut Reader::new(&out, "RoundTrip")).unwrap();
     assert_eq!(request, decoded);
 }
 
-/// A frame from a server: four bytes choose the request it answers, since a reply does not say.
+/// Decodes a reply frame. Replies do not carry an opcode, so the first four input bytes supply it.
 pub(crate) fn reply(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut reader = Reader::new(&bytes, "Reply");
@@ -90,7 +93,7 @@ pub(crate) fn reply(data: &[u8]) {
         let out = encode_to_bytes(&event);
         assert_eq!(
             event,
-            WatcherEvent::decode(&mut Reader::new(&out, "again")).unwrap()
+            WatcherEvent::decode(&mut Reader::new(&out, "RoundTrip")).unwrap()
         );
     }
     let Ok(response) = Response::decode(OpCode(op), &mut Reader::new(&body, "Response")) else {
@@ -99,11 +102,11 @@ pub(crate) fn reply(data: &[u8]) {
     let out = encode_to_bytes(&response);
     assert_eq!(
         response,
-        Response::decode(OpCode(op), &mut Reader::new(&out, "again")).unwrap()
+        Response::decode(OpCode(op), &mut Reader::new(&out, "RoundTrip")).unwrap()
     );
 }
 
-/// The payload of a log entry or proposal.
+/// Decodes the payload of a log entry or proposal.
 pub(crate) fn txn(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let Ok((header, txn, digest)) = decode_txn(&bytes) else {
@@ -115,7 +118,7 @@ pub(crate) fn txn(data: &[u8]) {
     assert_eq!((header, txn, digest), decode_txn(&out).unwrap());
 }
 
-/// The records of a snapshot, in its order.
+/// Decodes the records of a snapshot file in order.
 pub(crate) fn snapshot(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut reader = Reader::new(&bytes, "Snapshot");
@@ -126,14 +129,17 @@ pub(crate) fn snapshot(data: &[u8]) {
         loop {
             let node = NodeEntry::decode(&mut reader)?;
             let out = encode_to_bytes(&node);
-            assert_eq!(node, NodeEntry::decode(&mut Reader::new(&out, "again"))?);
+            assert_eq!(
+                node,
+                NodeEntry::decode(&mut Reader::new(&out, "RoundTrip"))?
+            );
         }
     };
-    // It ends with an error whatever the bytes: a snapshot's nodes end at a marker that this loop does not know.
+    // The loop ignores the end-of-tree marker, so it always ends with a decode error.
     assert!(read().is_err());
 }
 
-/// What a leader or a learner sends.
+/// Decodes a stream of quorum packets.
 pub(crate) fn quorum(data: &[u8]) {
     let decoder = PacketDecoder::new(1 << 16);
     let mut stream = BytesMut::from(data);
@@ -147,7 +153,7 @@ pub(crate) fn quorum(data: &[u8]) {
     }
 }
 
-/// What a member says on the election port: first who it is, then its votes.
+/// Decodes the input as an election port `InitialMessage` and as a `Notification`.
 pub(crate) fn election(data: &[u8]) {
     if let Ok(Some(message)) = InitialMessage::decode(&mut BytesMut::from(data)) {
         let mut encoded = BytesMut::new();
