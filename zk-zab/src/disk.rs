@@ -1,7 +1,8 @@
-//! What has to be on disk before something is said: writes, in their order, and what is known to be written.
+//! Ordered disk writes and tracking of which ones are durable.
 //!
-//! W1: Whoever executes the writes does so one after the other. Those that are no [`Append`](Write::Append) begin when everything before them is
-//! durable, and are durable themselves before the next one begins. So whatever a crash leaves is the beginning of this sequence.
+//! W1: the caller must execute writes in order. Any write other than an [`Append`](Write::Append)
+//! is a barrier: it starts only after all earlier writes are durable, and must be durable before
+//! the next one starts. A crash therefore always leaves a prefix of the sequence on disk.
 
 use std::collections::VecDeque;
 
@@ -9,29 +10,37 @@ use zk_proto::Zxid;
 
 use crate::history::Txn;
 
-/// Names a write. Later ones are greater.
+/// The sequence number of a write. Later writes have greater tickets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ticket(u64);
 
-/// Something to write.
+/// A disk write that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// The file `acceptedEpoch`: this member takes part in no earlier epoch.
+    /// Write the `acceptedEpoch` file, promising not to take part in any earlier epoch.
     AcceptedEpoch(u32),
-    /// The file `currentEpoch`: the log has the history with which this epoch begins.
+    /// Write the `currentEpoch` file, recording that the log holds this epoch's initial history.
     CurrentEpoch(u32),
-    /// A transaction, at the end of the log.
+    /// Append a transaction to the log.
     Append(Txn),
-    /// W3: The log and the snapshots lose what comes behind this transaction: first the snapshots, then the log from its end. With zero everything.
+    /// Discard everything after this zxid, or all data if it is zero.
+    ///
+    /// W3: remove later snapshots first, then truncate the log from its end.
     Truncate(Zxid),
-    /// W4: The image that was read last replaces the log and the snapshots. It ends with this transaction, whose epoch is the current one if that
-    /// is an earlier one.
+    /// Replace the log and all snapshots with the most recently received snapshot (W4).
+    ///
+    /// The snapshot ends at this zxid. If `currentEpoch` is earlier than the zxid's epoch, raise it
+    /// to that epoch.
     InstallSnapshot(Zxid),
-    /// W6: Whether this member is [blank](crate::RecoveredState::may_have_lost_log) if it is started again, whatever its log has then.
+    /// Set or clear the persistent marker that the log may be incomplete (W6).
+    ///
+    /// While it is set, a restart must report
+    /// [`may_have_lost_log`](crate::RecoveredState::may_have_lost_log) regardless of the log's
+    /// contents.
     MayHaveLostLog(bool),
 }
 
-/// What is on disk.
+/// The epochs and last zxid stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct DiskState {
     pub(crate) accepted_epoch: u32,
@@ -58,12 +67,12 @@ impl DiskState {
 
 #[derive(Debug, Default)]
 pub(crate) struct DiskTracker {
-    /// Once everything is written.
+    /// The state once all issued writes are durable.
     planned: DiskState,
-    /// Now.
+    /// The state that would survive a crash now.
     durable: DiskState,
     last_issued: Ticket,
-    /// What will be written after each.
+    /// The writes that are not yet durable, each with the state it results in.
     in_flight: VecDeque<(Ticket, DiskState)>,
 }
 
@@ -84,7 +93,6 @@ impl DiskTracker {
         self.durable
     }
 
-    /// The last write that was asked for.
     pub(crate) fn last_issued(&self) -> Ticket {
         self.last_issued
     }
@@ -107,7 +115,7 @@ impl DiskTracker {
         } = self.planned;
         assert!(
             last_zxid.epoch() <= current_epoch && current_epoch <= accepted_epoch,
-            "nobody could start with {:?}",
+            "write would leave an unrecoverable state on disk: {:?}",
             self.planned
         );
         self.last_issued.0 += 1;
@@ -115,7 +123,7 @@ impl DiskTracker {
         self.last_issued
     }
 
-    /// This one and all before it are durable.
+    /// Marks all writes up to and including `ticket` as durable.
     pub(crate) fn on_persisted(&mut self, ticket: Ticket) {
         assert!(ticket <= self.last_issued, "{ticket:?} was not issued");
         while self
@@ -123,7 +131,11 @@ impl DiskTracker {
             .front()
             .is_some_and(|(next, _)| *next <= ticket)
         {
-            self.durable = self.in_flight.pop_front().expect("there is one").1;
+            self.durable = self
+                .in_flight
+                .pop_front()
+                .expect("the loop condition checked the front entry")
+                .1;
         }
     }
 }

@@ -1,37 +1,43 @@
-//! `ElectionConnections`: which connections there are between election ports, who makes them, and what is said on a new one.
+//! Connection management for the election port.
 //!
-//! Two members may call each other at the same moment, and one of them may have forgotten the connection that the other one still has. The rules, in
-//! `docs/reference/quorum-protocol.md`, leave one connection in the end, as those of Apache ZooKeeper do.
+//! Two members may connect to each other simultaneously, or one may hold a connection that the
+//! other has already lost. Rules C1 to C7 in `docs/reference/quorum-protocol.md` converge on a
+//! single connection per pair, as in Apache ZooKeeper.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use zk_proto::quorum::{Notification, ServerId};
 
-/// After which pause somebody is called again; doubles up to the longest.
+/// The first reconnect delay. It doubles after each attempt, up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A connection between election ports, by a number that is used once.
+/// The id of an election port connection. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ElectionConnId(pub u64);
 
-/// What to do about the connections.
+/// An action that [`ElectionConnections`] needs the caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectionAction {
-    /// Connect to the election port of this member, and greet. [`ElectionConnections::on_connect_result`] says what came of it.
+    /// Connect to this peer's election port and send the initial message.
+    ///
+    /// Report the outcome with [`ElectionConnections::on_connect_result`].
     Connect(ServerId),
-    /// Stop dialling this member, which has called itself. If it was not greeted yet, it must not be: by C3 that would end its connection.
+    /// Cancel the connection attempt to this peer, because the peer has connected first.
+    ///
+    /// If the initial message has not been sent yet, it must not be sent: the peer would react by
+    /// closing the established connection (C3).
     CancelConnect(ServerId),
-    /// End this connection.
+    /// Close this connection.
     Close(ElectionConnId),
-    /// Say this on it.
+    /// Send a notification on this connection.
     Send(ElectionConnId, Notification),
-    /// There is a connection to this member, or there is none any more.
+    /// The peer is now connected (`true`) or disconnected (`false`).
     ConnectivityChanged(ServerId, bool),
 }
 
-/// The connections of one member.
+/// A state machine that maintains one election port connection to each peer.
 #[derive(Debug)]
 pub struct ElectionConnections {
     my_id: ServerId,
@@ -42,17 +48,16 @@ pub struct ElectionConnections {
 #[derive(Debug, Default)]
 struct Peer {
     conn_id: Option<ElectionConnId>,
-    /// It is being dialled.
     is_connecting: bool,
-    /// When to dial it, if there is no connection.
+    /// When to reconnect if the peer is disconnected.
     next_attempt: Duration,
     backoff: Duration,
-    /// What it was told last, or is to be told.
+    /// The latest notification for this peer, whether or not it has been sent.
     last_notification: Option<Notification>,
 }
 
 impl ElectionConnections {
-    /// For this member, which is connected to all the others from now on.
+    /// Creates the connection state for `my_id`, with an attempt to each peer due at `now`.
     #[must_use]
     pub fn new(now: Duration, my_id: ServerId, peers: impl IntoIterator<Item = ServerId>) -> Self {
         let new_peer = |id| {
@@ -71,12 +76,12 @@ impl ElectionConnections {
         }
     }
 
-    /// What is to be done next; `None` if nothing is.
+    /// Returns the next action to perform, if any.
     pub fn poll_action(&mut self) -> Option<ConnectionAction> {
         self.actions.pop_front()
     }
 
-    /// When to call [`tick`](Self::tick).
+    /// Returns when [`tick`](Self::tick) must next be called, if a connection attempt is scheduled.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let disconnected = self.peers.values();
@@ -85,7 +90,7 @@ impl ElectionConnections {
         disconnected.map(|peer| peer.next_attempt).min()
     }
 
-    /// Dials whoever is due.
+    /// Starts a connection attempt to each disconnected peer whose backoff has elapsed.
     pub fn tick(&mut self, now: Duration) {
         for (id, peer) in &mut self.peers {
             if peer.conn_id.is_none() && !peer.is_connecting && peer.next_attempt <= now {
@@ -95,7 +100,9 @@ impl ElectionConnections {
         }
     }
 
-    /// Tells a member, at once or as soon as there is a connection. C5: only the newest is said.
+    /// Sends a notification to a peer, immediately or as soon as it is connected.
+    ///
+    /// C5: only the latest notification is kept while the peer is disconnected.
     pub fn send(&mut self, to: ServerId, notification: Notification) {
         if let Some(peer) = self.peers.get_mut(&to) {
             if let Some(conn_id) = peer.conn_id {
@@ -106,7 +113,10 @@ impl ElectionConnections {
         }
     }
 
-    /// A member was dialled and greeted, or could not be reached.
+    /// Handles the outcome of a [`ConnectionAction::Connect`].
+    ///
+    /// `conn_id` is the connection on which the initial message was sent, or `None` if the peer was
+    /// unreachable.
     pub fn on_connect_result(
         &mut self,
         now: Duration,
@@ -120,24 +130,24 @@ impl ElectionConnections {
         match conn_id {
             Some(conn_id) if to < self.my_id => self.register_connection(now, to, conn_id),
             conn_id => {
-                // C2: it has been greeted, and calls back.
+                // C2: a peer with a higher id connects back once it has our initial message.
                 self.actions.extend(conn_id.map(ConnectionAction::Close));
                 peer.schedule_retry(now);
             }
         }
     }
 
-    /// Somebody has dialled this member, and said who it is.
+    /// Handles an inbound connection whose initial message identifies the peer as `from`.
     pub fn on_initial_message(&mut self, now: Duration, from: ServerId, conn_id: ElectionConnId) {
         let Some(peer) = self.peers.get_mut(&from) else {
-            // C6
+            // C6: reject servers that are not configured peers.
             self.actions.push_back(ConnectionAction::Close(conn_id));
             return;
         };
         if from > self.my_id {
             return self.register_connection(now, from, conn_id);
         }
-        // C3: it has no connection, whatever we believe.
+        // C3: a peer with a lower id connects only when it has no connection, so ours is stale.
         self.actions.push_back(ConnectionAction::Close(conn_id));
         if let Some(old) = peer.conn_id.take() {
             self.actions.push_back(ConnectionAction::Close(old));
@@ -148,7 +158,7 @@ impl ElectionConnections {
         self.tick(now);
     }
 
-    /// This connection has ended.
+    /// Handles the loss of a connection and schedules a reconnect.
     pub fn on_disconnect(&mut self, now: Duration, conn_id: ElectionConnId) {
         let mut peers = self.peers.iter_mut();
         if let Some((id, peer)) = peers.find(|(_, peer)| peer.conn_id == Some(conn_id)) {
@@ -159,7 +169,7 @@ impl ElectionConnections {
         }
     }
 
-    /// C4
+    /// Makes `conn_id` the peer's connection, replacing any older one (C4).
     fn register_connection(&mut self, now: Duration, id: ServerId, conn_id: ElectionConnId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -176,7 +186,7 @@ impl ElectionConnections {
         }
         self.actions
             .push_back(ConnectionAction::ConnectivityChanged(id, true));
-        // C5
+        // C5: resend the last notification, since the peer may not have received it.
         let last = peer.last_notification.clone();
         self.actions
             .extend(last.map(|notification| ConnectionAction::Send(conn_id, notification)));
@@ -207,7 +217,7 @@ mod tests {
         }
     }
 
-    /// Member 2 of three.
+    /// The connections of server 2 in a three-server ensemble.
     struct Fixture(ElectionConnections);
 
     impl Fixture {
@@ -293,7 +303,7 @@ mod tests {
             ConnectionAction::Connect(ServerId(1)),
         ];
         assert_eq!(fixture.take_actions(), expected);
-        // It may greet again before it hears us.
+        // The peer may send another initial message before our connection reaches it.
         fixture
             .0
             .on_initial_message(NOW, ServerId(1), ElectionConnId(3));
@@ -303,17 +313,17 @@ mod tests {
         );
     }
 
-    /// What happens between the members 1 and 2, whose messages take this long.
+    /// A simulation of servers 1 and 2 with a fixed one-way latency.
     struct LatencySim {
         members: [ElectionConnections; 2],
         latency: Duration,
         now: Duration,
-        /// When it happens, at which of them, and what.
+        /// Pending events as (due time, server index, event).
         scheduled: Vec<(Duration, usize, Event)>,
         last_conn_id: u64,
-        /// Which attempts to connect were not given up.
+        /// Each server's connection attempt in progress, unless it was canceled.
         pending_connects: [Option<u64>; 2],
-        /// When there was a new connection the last time.
+        /// When connectivity last changed.
         last_change: Duration,
     }
 
@@ -368,14 +378,14 @@ mod tests {
             }
         }
 
-        /// When the connection between them is the last one.
+        /// Runs until `end` and returns how long it took for connectivity to stop changing.
         fn time_to_stabilize(mut self, end: Duration) -> Duration {
             while self.now < end {
                 for index in 0..2 {
                     self.members[index].tick(self.now);
                     self.run_actions(index);
                 }
-                // What is sent earlier comes earlier.
+                // Deliver events in the order they were sent.
                 let due =
                     (0..self.scheduled.len()).filter(|next| self.scheduled[*next].0 <= self.now);
                 if let Some(next) = due.min_by_key(|next| self.scheduled[*next].0) {
@@ -426,7 +436,7 @@ mod tests {
                 LatencySim::new(latency).time_to_stabilize(NOW + Duration::from_secs(600));
             assert!(
                 elapsed <= 20 * latency,
-                "{latency:?} away, they go on calling each other for {elapsed:?}"
+                "peers kept reconnecting for {elapsed:?} at a latency of {latency:?}"
             );
         }
     }

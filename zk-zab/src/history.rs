@@ -1,55 +1,55 @@
-//! The end of the log, as it is kept in memory, and what a learner has to be sent to have the same.
+//! The in-memory tail of the transaction log, and the choice of how to sync a learner.
 
 use std::collections::{VecDeque, vec_deque};
 
 use bytes::Bytes;
 use zk_proto::Zxid;
 
-/// How many committed transactions are kept for learners that come back.
+/// The number of transactions kept in memory for syncing learners that reconnect.
 const MAX_RETAINED_TXNS: usize = 500;
-/// How many bytes they have at most. A learner that lacks more is sent what is on disk, piece by piece.
+/// The size limit for retained transactions. Older ones are read from disk in chunks.
 const MAX_RETAINED_BYTES: usize = 16 << 20;
 
-/// A transaction: its number, and its bytes as logs and proposals hold them.
+/// A serialized transaction, as stored in the log and sent in a PROPOSAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Txn {
-    /// Its place in the history.
+    /// The transaction's zxid.
     pub zxid: Zxid,
-    /// Its header, its record and its digest.
+    /// The encoded header, record and digest.
     pub bytes: Bytes,
 }
 
-/// Whether nothing is missing between the two: the next number, or the first one of a later epoch.
+/// Returns whether `next` directly follows `last` or is the first zxid of a later epoch.
 pub(crate) fn is_successor(last: Zxid, next: Zxid) -> bool {
     let is_next = next.epoch() == last.epoch() && last.0.checked_add(1) == Some(next.0);
     is_next || next.epoch() > last.epoch() && next.counter() == 1
 }
 
-/// Invariant: there is no gap.
+/// A contiguous run of transactions. Invariant: there are no zxid gaps.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// The last transaction that is not here. All later ones are.
+    /// The zxid preceding the first transaction in `txns`.
     base_zxid: Zxid,
     txns: VecDeque<Txn>,
-    /// Of all these.
+    /// The combined size of `txns`.
     total_bytes: usize,
 }
 
-/// How a learner begins to catch up.
+/// The way a learner's synchronization starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncMode {
-    /// It lacks what comes behind its last transaction, and has nothing else.
+    /// The learner's log is a prefix of the leader's history.
     Diff,
-    /// It has to forget what comes behind this one.
+    /// The learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// It has something else behind this one, and nobody knows how much: it has to begin anew.
+    /// The learner's history diverges after this zxid by an unknown amount, so it needs a SNAP.
     Diverged(Zxid),
-    /// What it lacks is not here any more.
+    /// The transactions that the learner is missing are no longer in this history.
     TooOld,
 }
 
 impl History {
-    /// With the last transactions of a log. `base_zxid` is the one before them.
+    /// Creates a history from the transactions that follow `base_zxid`.
     pub(crate) fn new(base_zxid: Zxid, txns: impl IntoIterator<Item = Txn>) -> Self {
         let mut history = Self {
             base_zxid,
@@ -62,7 +62,7 @@ impl History {
         history
     }
 
-    /// The same, if there is no gap.
+    /// Like `new`, but returns `None` instead of panicking on a zxid gap.
     pub(crate) fn try_new(base_zxid: Zxid, txns: Vec<Txn>) -> Option<Self> {
         let mut last = base_zxid;
         let is_contiguous = txns.iter().all(|txn| {
@@ -72,7 +72,6 @@ impl History {
         is_contiguous.then(|| Self::new(base_zxid, txns))
     }
 
-    /// The last transaction that is not here.
     pub(crate) fn base_zxid(&self) -> Zxid {
         self.base_zxid
     }
@@ -84,7 +83,7 @@ impl History {
     pub(crate) fn push(&mut self, txn: Txn) {
         assert!(
             is_successor(self.last_zxid(), txn.zxid),
-            "{:?} behind {:?}",
+            "zxid gap in history: {:?} does not follow {:?}",
             txn.zxid,
             self.last_zxid()
         );
@@ -92,7 +91,7 @@ impl History {
         self.txns.push_back(txn);
     }
 
-    /// Forgets what comes behind this one.
+    /// Discards all transactions after `last`.
     pub(crate) fn truncate(&mut self, last: Zxid) {
         while let Some(txn) = self.txns.back().filter(|txn| txn.zxid > last) {
             self.total_bytes -= txn.bytes.len();
@@ -103,12 +102,12 @@ impl History {
         }
     }
 
-    /// Begins behind this one.
+    /// Clears the history so that it continues after `base_zxid`.
     pub(crate) fn reset(&mut self, base_zxid: Zxid) {
         *self = Self::new(base_zxid, []);
     }
 
-    /// Forgets the oldest of those that are committed.
+    /// Evicts the oldest transactions to meet the retention limits, keeping `committed` and later.
     pub(crate) fn trim(&mut self, committed: Zxid) {
         while (self.txns.len() > MAX_RETAINED_TXNS || self.total_bytes > MAX_RETAINED_BYTES)
             && let Some(txn) = self.txns.front().filter(|txn| txn.zxid < committed)
@@ -119,28 +118,29 @@ impl History {
         }
     }
 
-    /// Whether this transaction is here.
     pub(crate) fn contains(&self, zxid: Zxid) -> bool {
         let found = self.txns.binary_search_by_key(&zxid, |txn| txn.zxid);
         found.is_ok()
     }
 
-    /// What comes behind this one.
+    /// Returns the transactions after `zxid`.
     pub(crate) fn after(&self, zxid: Zxid) -> vec_deque::Iter<'_, Txn> {
         let first = self.txns.partition_point(|txn| txn.zxid <= zxid);
         self.txns.range(first..)
     }
 
-    /// How a learner whose log ends with `peer_last_zxid` comes to have the history up to `last`, and behind which transaction it goes on.
+    /// Plans how to bring a learner from `peer_last_zxid` up to `last`.
+    ///
+    /// Returns the sync mode and the zxid after which to start sending transactions.
     pub(crate) fn plan_sync(&self, peer_last_zxid: Zxid, last: Zxid) -> (SyncMode, Zxid) {
-        // A number without a transaction: the learner has none of that epoch.
+        // A zero counter marks the start of an epoch: the learner has no transactions from it.
         let is_empty_epoch = peer_last_zxid.counter() == 0;
         if peer_last_zxid == last {
-            // H4
+            // H4: the learner is up to date, so the DIFF is empty.
             return (SyncMode::Diff, peer_last_zxid);
         }
         if peer_last_zxid > last && !is_empty_epoch {
-            // H5: whoever has less than what is in memory has it on disk, whole.
+            // H5: the learner is ahead. Its log has no gaps, so it can truncate back to `last`.
             return (SyncMode::Trunc(last), last);
         }
         if peer_last_zxid < self.base_zxid {
@@ -151,10 +151,11 @@ impl History {
             .checked_sub(1)
             .map_or(self.base_zxid, |index| self.txns[index].zxid);
         if before == peer_last_zxid || is_empty_epoch {
-            // H4
+            // H4: the learner has nothing that this history lacks.
             return (SyncMode::Diff, before.min(last));
         }
-        // H5: it has something that we lack. Beyond the end of an epoch nobody knows how much it would have to forget.
+        // H5: the learner has transactions that we lack. TRUNC works only within an epoch; past the
+        // end of one, we cannot know how much the learner must discard.
         match self.after(peer_last_zxid).next() {
             Some(next) if next.zxid.epoch() == peer_last_zxid.epoch() => {
                 (SyncMode::Trunc(before), before)
@@ -175,13 +176,12 @@ mod tests {
         }
     }
 
-    /// 1:5 is not there any more; then 1:6, 1:7, 3:1, 3:2.
+    /// Returns a history with base zxid 1:5, followed by 1:6, 1:7, 3:1 and 3:2.
     fn history() -> History {
         let txns = [txn(1, 6), txn(1, 7), txn(3, 1), txn(3, 2)];
         History::new(Zxid::new(1, 5), txns)
     }
 
-    /// Every relation of a learner's last transaction to ours.
     #[test]
     fn h4_h5_sync_mode_depends_on_learner_last_zxid() {
         let zxid = Zxid::new;
@@ -193,19 +193,19 @@ mod tests {
             (zxid(1, 5), (SyncMode::Diff, zxid(1, 5))),
             (zxid(1, 4), (SyncMode::TooOld, zxid(3, 2))),
             (zxid(0, 0), (SyncMode::TooOld, zxid(3, 2))),
-            // More than we have, of our epoch or a later one.
+            // The learner is ahead, in the same epoch or a later one.
             (zxid(3, 3), (SyncMode::Trunc(zxid(3, 2)), zxid(3, 2))),
             (zxid(4, 1), (SyncMode::Trunc(zxid(3, 2)), zxid(3, 2))),
-            // It has heard of an epoch, and has nothing of it.
+            // The learner has entered an epoch but has no transactions from it.
             (zxid(3, 0), (SyncMode::Diff, zxid(1, 7))),
             (zxid(4, 0), (SyncMode::Diff, zxid(3, 2))),
-            // What we never had, at the end of an epoch.
+            // The learner has transactions past the end of our epoch 1.
             (zxid(1, 8), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
             (zxid(2, 1), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
         ] {
             assert_eq!(plan(peer_last_zxid), expected, "{peer_last_zxid}");
         }
-        // Only what is committed counts: the rest is proposed again.
+        // Only committed transactions count; the rest are proposed again.
         assert_eq!(
             history().plan_sync(zxid(3, 2), zxid(3, 1)),
             (SyncMode::Trunc(zxid(3, 1)), zxid(3, 1))
@@ -270,7 +270,7 @@ mod tests {
                 "{next:?}"
             );
         }
-        // There is no next one, and that is no reason to stop.
+        // The maximum zxid has no successor, and checking for one must not panic.
         assert!(!is_successor(Zxid(i64::MAX), Zxid(i64::MIN)));
     }
 }

@@ -1,8 +1,11 @@
-//! How the members of a ZooKeeper ensemble agree. State machines that decide, and do nothing else: no I/O, no clock, no randomness. What they
-//! say to each other is in [`zk_proto::quorum`].
+//! ZAB, the ZooKeeper Atomic Broadcast protocol, as sans-I/O state machines.
 //!
-//! [`Member`] is one member's whole part: it finds a leader, takes its history or gives its own, and then one transaction after the other. It passes
-//! on what clients ask of the leader. This is one that is alone, and what a server does for it:
+//! The state machines perform no I/O, read no clock and use no randomness. The messages they
+//! exchange are defined in [`zk_proto::quorum`].
+//!
+//! [`Member`] implements the whole protocol for one server: leader election, synchronization and
+//! broadcast. It also forwards client requests to the leader. This example drives a single-member
+//! ensemble:
 //!
 //! ```
 //! use std::time::Duration;
@@ -14,17 +17,19 @@
 //! use zk_zab::{QuorumConfig, RecoveredState, Timeouts, Member, Output, Role, Txn};
 //!
 //! let now = Duration::ZERO;
-//! let limits = Timeouts { tick: Duration::from_secs(2), init: 10, sync: 5 };
-//! let alone = QuorumConfig::majority([ServerId(1)]);
-//! let mut member = Member::start(now, ServerId(1), alone, "version=0".into(), limits, RecoveredState::default());
+//! let timeouts = Timeouts { tick_time: Duration::from_secs(2), init_limit: 10, sync_limit: 5 };
+//! let quorum = QuorumConfig::majority([ServerId(1)]);
+//! let recovered = RecoveredState::default();
+//! let mut member =
+//!     Member::start(now, ServerId(1), quorum, "version=0".into(), timeouts, recovered);
 //!
 //! let mut tree = Vec::new();
 //! while let Some(output) = member.poll_output() {
 //!     match output {
-//!         // Here the disk is done at once.
-//!         Output::Write(ticket, _) => member.written(now, ticket),
+//!         // A real server would write and fsync before reporting completion.
+//!         Output::Write(ticket, _) => member.on_persisted(now, ticket),
 //!         Output::Role(Role::Leading(_)) => {
-//!             // A client writes, and then wants to read what is newest.
+//!             // A client sends a write, followed by a sync.
 //!             member.forward(ForwardedRequest {
 //!                 session: SessionId(0x1001),
 //!                 cxid: Xid(1),
@@ -34,10 +39,16 @@
 //!             });
 //!             member.sync(now, 7);
 //!         }
-//!         // The leader's preparation checks the request, and makes a transaction of it.
+//!         // The leader validates the request and turns it into a transaction.
 //!         Output::Prepare { request, .. } => {
-//!             let zxid = member.next_zxid().expect("it leads");
-//!             let header = TxnHeader { client_id: request.session, cxid: request.cxid, zxid, time: 0, op: request.op };
+//!             let zxid = member.next_zxid().expect("the member is the leader");
+//!             let header = TxnHeader {
+//!                 client_id: request.session,
+//!                 cxid: request.cxid,
+//!                 zxid,
+//!                 time: 0,
+//!                 op: request.op,
+//!             };
 //!             let mut bytes = BytesMut::new();
 //!             header.encode(&mut bytes);
 //!             member.propose(Txn { zxid, bytes: bytes.freeze() });
@@ -50,15 +61,17 @@
 //! assert_eq!(tree.len(), 1);
 //! ```
 //!
-//! [`Election`] is the first step by itself. It finds a leader among the members of an [`QuorumConfig`]. Give it what happens, and do what it says:
+//! [`Election`] implements leader election alone, among the voters of a [`QuorumConfig`]. Feed it
+//! events and execute the actions it returns:
 //!
 //! ```
 //! use std::time::Duration;
 //! use zk_proto::quorum::ServerId;
 //! use zk_zab::{Action, Candidate, Election, QuorumConfig};
 //!
-//! let ensemble = QuorumConfig::majority([1, 2, 3].map(ServerId));
-//! let mut members = [1, 2, 3].map(|id| Election::new(ServerId(id), ensemble.clone(), "version=0".into()));
+//! let ids = [1, 2, 3].map(ServerId);
+//! let quorum = QuorumConfig::majority(ids);
+//! let mut members = ids.map(|id| Election::new(id, quorum.clone(), "version=0".into()));
 //! let now = Duration::ZERO;
 //! for member in &mut members {
 //!     member.look_for_leader(now, Candidate::default());
@@ -68,12 +81,12 @@
 //!     for from in 0..3 {
 //!         while let Some(action) = members[from].poll_action() {
 //!             match action {
-//!                 Action::Send(to, vote) => {
+//!                 Action::Send(to, notification) => {
 //!                     let to = usize::try_from(to.0 - 1)?;
-//!                     members[to].receive(now, ServerId(from as i64 + 1), &vote);
+//!                     members[to].on_notification(now, ids[from], &notification);
 //!                 }
 //!                 Action::Elected(vote) => leader = Some(vote.leader),
-//!                 Action::PeerReconfigEnabled(other) => panic!("{other} changes its list of members"),
+//!                 Action::PeerReconfigEnabled(peer) => panic!("{peer} has reconfig enabled"),
 //!             }
 //!         }
 //!     }

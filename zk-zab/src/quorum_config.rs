@@ -1,14 +1,14 @@
-//! `QuorumConfig`: who has a vote, and which of them are enough.
+//! Voter sets and quorum rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use zk_proto::quorum::ServerId;
 
-/// The members that vote, and how their votes are counted.
+/// The voting members of an ensemble and the rule that decides which sets form a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumConfig {
-    /// Each has a weight in a group; without groups all are in the same one.
+    /// Each voter's group and weight. A majority quorum puts all voters in one group.
     voters: BTreeMap<ServerId, Voter>,
 }
 
@@ -18,7 +18,7 @@ struct Voter {
     weight: u64,
 }
 
-/// A voter is in no group, or in several, or a group names somebody who has no vote.
+/// The error for a voter that is not in exactly one group, or a group member that is not a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidGroups(pub ServerId);
 
@@ -35,7 +35,7 @@ impl fmt::Display for InvalidGroups {
 impl std::error::Error for InvalidGroups {}
 
 impl QuorumConfig {
-    /// E14: More than half of the voters are enough.
+    /// Creates a configuration in which more than half of the voters form a quorum (E14).
     pub fn majority(voters: impl IntoIterator<Item = ServerId>) -> Self {
         let voter = Voter {
             group: 0,
@@ -47,11 +47,15 @@ impl QuorumConfig {
         }
     }
 
-    /// E15: More than half of the groups are enough, each with more than half of its weight. A voter without a weight has the weight 1; one with
-    /// the weight 0 does not count and never leads.
+    /// Creates a hierarchical quorum configuration (E15).
+    ///
+    /// A quorum needs more than half of the weight in more than half of the groups. Groups with a
+    /// total weight of 0 are ignored. Weights default to 1; a voter with weight 0 does not count
+    /// and never leads.
     ///
     /// # Errors
-    /// When a voter is not in exactly one group.
+    ///
+    /// Returns an error if a voter is not in exactly one group, or a group contains a non-voter.
     pub fn hierarchical(
         voters: impl IntoIterator<Item = ServerId>,
         groups: &BTreeMap<i64, Vec<ServerId>>,
@@ -77,26 +81,26 @@ impl QuorumConfig {
         }
     }
 
-    /// Who has a vote.
+    /// Returns the ids of all voters.
     pub fn voters(&self) -> impl Iterator<Item = ServerId> {
         self.voters.keys().copied()
     }
 
-    /// Whether this one has.
+    /// Returns whether `id` is a voter.
     #[must_use]
     pub fn is_voter(&self, id: ServerId) -> bool {
         self.voters.contains_key(&id)
     }
 
-    /// Whether this one may lead.
+    /// Returns whether `id` is eligible to lead, that is, a voter with nonzero weight.
     #[must_use]
     pub fn can_lead(&self, id: ServerId) -> bool {
         self.voters.get(&id).is_some_and(|voter| voter.weight > 0)
     }
 
-    /// Whether those of whom this holds are enough to decide. Those without a vote do not count.
+    /// Returns whether the voters for which `is_in_set` is true form a quorum.
     pub fn is_quorum(&self, is_in_set: impl Fn(ServerId) -> bool) -> bool {
-        // Leaders ask for each transaction, so that nothing is allocated here.
+        // The leader calls this for every transaction, so avoid allocating.
         let (mut majority_groups, mut weighted_groups) = (0, 0);
         let mut last = None;
         while let Some(group) = self.next_group(last) {
@@ -134,7 +138,7 @@ mod tests {
         assert!(three.is_quorum(|id| [1, 3].contains(&id.0)));
         assert!(
             !three.is_quorum(|id| [2, 7, 8].contains(&id.0)),
-            "others do not count"
+            "non-voters must not count toward a quorum"
         );
         let four = QuorumConfig::majority(ids(&[1, 2, 3, 4]));
         assert!(!four.is_quorum(|id| [1, 2].contains(&id.0)));
@@ -151,15 +155,15 @@ mod tests {
         let (groups, weights) = (groups.into(), weights.into());
         let all = ids(&[1, 2, 3, 4, 5, 6, 7]);
         let quorum = QuorumConfig::hierarchical(all.clone(), &groups, &weights).unwrap();
-        // The third group has no weight, so both others are needed.
+        // The third group has weight 0, so a quorum needs both of the others.
         assert!(quorum.is_quorum(|id| [1, 2, 4].contains(&id.0)));
         assert!(
             !quorum.is_quorum(|id| [1, 3, 4].contains(&id.0)),
-            "half of the first group"
+            "half of the first group's weight is not a majority"
         );
         assert!(
             !quorum.is_quorum(|id| [1, 2, 5, 6].contains(&id.0)),
-            "two of five in the second"
+            "weight 2 of 5 in the second group is not a majority"
         );
         assert!(quorum.can_lead(ServerId(4)) && !quorum.can_lead(ServerId(3)));
         assert!(!quorum.can_lead(ServerId(8)));

@@ -1,13 +1,13 @@
-//! `Election`: finds a leader that has all transactions which a quorum may have acknowledged. It is the "fast leader election" of Apache
-//! ZooKeeper, with whose members it agrees.
+//! Fast leader election, compatible with Apache ZooKeeper.
 //!
-//! Each round begins with every member voting for itself. Whoever hears of a better candidate votes for that one, and tells all. When a quorum
-//! has the same vote, the round is over.
+//! The election picks a leader that has every transaction a quorum may have acknowledged. Each
+//! member starts a round by voting for itself. When it learns of a better candidate, it switches
+//! its vote and broadcasts it. The round ends once a quorum has the same vote.
 //!
-//! The rules are in `docs/reference/quorum-protocol.md`, by their names.
+//! Rule tags such as E1 refer to `docs/reference/quorum-protocol.md`.
 //!
-//! The rules are not safe by themselves: two members may believe that they lead, for a moment. The leader's first steps make sure that a quorum
-//! follows.
+//! The election alone does not guarantee safety: two members may briefly both consider themselves
+//! leader. The epoch negotiation that follows ensures that only one of them gains a quorum.
 
 mod votes;
 
@@ -21,84 +21,88 @@ use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 use crate::quorum_config::QuorumConfig;
 use votes::Votes;
 
-/// How long to wait for a better vote when a quorum has agreed.
+/// How long to wait for a better vote after a quorum agrees.
 const FINALIZE_WAIT: Duration = Duration::from_millis(200);
-/// After which silence all are told again; doubles up to the longest.
+/// The initial idle time before the vote is rebroadcast. It doubles up to the maximum.
 const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(60);
-/// No member has seen so many rounds. A number beyond that comes from nowhere, and is the end of counting.
+/// The upper bound on rounds. Larger values are bogus and could overflow the round counter.
 const MAX_ROUND: i64 = 1 << 48;
-/// The zxid of who does not vote. Members of Apache ZooKeeper pass over it, too.
+/// The zxid that marks a vote as an abstention. Apache ZooKeeper also ignores such votes.
 const ABSTAIN_ZXID: Zxid = Zxid(-1);
 
-/// Worse than anybody.
+/// A placeholder vote that loses to every candidate.
 const NO_VOTE: Vote = Vote {
     leader: ServerId::NONE,
     zxid: Zxid(i64::MIN),
     peer_epoch: i64::MIN,
 };
 
-/// What a member has to offer.
+/// The persistent state with which a member enters an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Candidate {
-    /// The epoch of its history.
+    /// The member's `currentEpoch`.
     pub epoch: i64,
-    /// The last transaction in its log.
+    /// The zxid of the last transaction in the member's log.
     pub last_zxid: Zxid,
-    /// It has lost its history, or never had one, and was not told to begin anew.
+    /// Whether the log is missing or incomplete, and no operator has authorized a fresh start.
+    ///
+    /// Such a member abstains unless all other voters have empty logs too (E13).
     pub may_have_lost_log: bool,
 }
 
-/// What to do.
+/// An action that [`Election`] needs the caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Tell this member.
+    /// Send a notification to this peer.
     Send(ServerId, Notification),
-    /// There is a leader. It may be this member.
+    /// A leader has been elected. It may be this member.
     Elected(Vote),
-    /// This member has dynamic reconfiguration switched on. For the log: nothing that it says is heard.
+    /// This peer has dynamic reconfiguration enabled, so its votes are ignored. For logging only.
     PeerReconfigEnabled(ServerId),
 }
 
-/// One member's part in elections.
+/// The leader election state machine of one member.
 #[derive(Debug)]
 pub struct Election {
     my_id: ServerId,
     quorum: QuorumConfig,
-    /// The members, as others are told them.
+    /// The membership configuration text sent with every notification.
     config: Bytes,
     state: PeerState,
     round: i64,
     vote: Vote,
-    /// Voters to which there is a connection.
+    /// The voters that are currently connected.
     connected: BTreeSet<ServerId>,
-    /// Voters that have said something since their connection was made.
+    /// The voters that have sent a notification on their current connection.
     received_from: BTreeSet<ServerId>,
-    /// Voters that have dynamic reconfiguration switched on, as they have said last.
+    /// The voters whose latest notification showed dynamic reconfiguration to be enabled.
     reconfig_peers: BTreeSet<ServerId>,
     looking: LookingState,
     actions: VecDeque<Action>,
 }
 
-/// What is known while there is no leader.
+/// The election state that is valid only while LOOKING.
 #[derive(Debug, Default)]
 struct LookingState {
     candidate: Candidate,
-    /// Votes of this round.
+    /// The votes of the current round.
     votes: Votes,
-    /// Votes of those who have a leader, of any round.
+    /// The votes of FOLLOWING and LEADING peers, from any round.
     out_of_election: Votes,
-    /// Voters whose last word was that they have no transaction either.
+    /// The voters whose latest notification reported an empty log.
     empty_voters: BTreeSet<ServerId>,
-    /// When the vote of a quorum holds.
+    /// When the vote that has reached a quorum becomes final.
     finalize_at: Option<Duration>,
-    /// When to tell all again, and how long to wait after that.
+    /// When to rebroadcast the current vote.
     resend_at: Duration,
     resend_interval: Duration,
 }
 
 impl Election {
-    /// For this member of the ensemble. `config` is the text of its members, which goes with every vote.
+    /// Creates the election state for member `my_id`.
+    ///
+    /// `config` is the membership configuration text, which is sent with every notification.
     #[must_use]
     pub fn new(my_id: ServerId, quorum: QuorumConfig, config: Bytes) -> Self {
         Self {
@@ -116,9 +120,9 @@ impl Election {
         }
     }
 
-    /// Looks for a leader from now on.
+    /// Enters LOOKING and starts a new election round.
     pub fn look_for_leader(&mut self, now: Duration, candidate: Candidate) {
-        // E1
+        // E1: start a new round and broadcast our own candidacy.
         self.round += 1;
         self.state = PeerState::Looking;
         self.looking = LookingState {
@@ -127,22 +131,22 @@ impl Election {
             resend_at: now.saturating_add(MIN_NOTIFICATION_INTERVAL),
             ..LookingState::default()
         };
-        // E13: nobody else can know of a history.
+        // E13: a sole voter need not abstain, since no other voter can have a history.
         self.looking.candidate.may_have_lost_log &= !self.are_other_voters_empty();
         self.update_proposal(self.initial_vote());
-        // Who is alone has a quorum already.
+        // A sole voter already has a quorum.
         self.try_finalize(now);
     }
 
-    /// The epoch that the elected leader has begun: others who ask are told it.
+    /// Records the epoch that the elected leader has established.
     pub fn on_epoch_established(&mut self, epoch: i64) {
-        // E9
+        // E9: LOOKING peers are sent the established epoch along with the leader.
         if self.state != PeerState::Looking {
             self.vote.peer_epoch = epoch;
         }
     }
 
-    /// There is a connection to this member, or none any more.
+    /// Handles a peer connecting (`is_up`) or disconnecting.
     pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
         if !self.quorum.is_voter(peer) || peer == self.my_id {
             return;
@@ -157,13 +161,13 @@ impl Election {
         self.try_finalize(now);
     }
 
-    /// Takes in what this member says.
+    /// Handles a notification received from a peer.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
         if from == self.my_id || !(0..MAX_ROUND).contains(&notification.round) {
             return;
         }
         if !self.quorum.is_voter(from) {
-            // E10
+            // E10: reply to a non-voter, but do not count its vote.
             self.send_notification(from);
             return;
         }
@@ -175,7 +179,7 @@ impl Election {
         }
         let is_first = self.received_from.insert(from);
         if self.state != PeerState::Looking {
-            // E9
+            // E9: report the established leader to a LOOKING peer.
             if notification.state == PeerState::Looking {
                 self.send_notification(from);
             }
@@ -196,14 +200,14 @@ impl Election {
         self.try_finalize(now);
     }
 
-    /// The time has come to which [`next_deadline`](Self::next_deadline) has pointed.
+    /// Handles timeouts. Call this when [`next_deadline`](Self::next_deadline) is reached.
     pub fn tick(&mut self, now: Duration) {
         if self.state != PeerState::Looking {
             return;
         }
         self.try_finalize(now);
         if self.state == PeerState::Looking && now >= self.looking.resend_at {
-            // E11
+            // E11: rebroadcast with exponential backoff while no notifications arrive.
             self.looking.resend_interval =
                 (self.looking.resend_interval * 2).min(MAX_NOTIFICATION_INTERVAL);
             self.looking.resend_at = now.saturating_add(self.looking.resend_interval);
@@ -211,7 +215,7 @@ impl Election {
         }
     }
 
-    /// When to call [`tick`](Self::tick), if nothing happens before; `None` while there is a leader.
+    /// Returns when [`tick`](Self::tick) must next be called, or `None` if no election is running.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let is_looking = self.state == PeerState::Looking && self.round > 0;
@@ -223,24 +227,26 @@ impl Election {
         )
     }
 
-    /// What is to be done next; `None` if nothing is.
+    /// Returns the next action to perform, if any.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// What this member is doing.
+    /// Returns this member's election state.
     #[must_use]
     pub fn state(&self) -> PeerState {
         self.state
     }
 
-    /// The round that this member is in, or in which it has found its leader.
+    /// Returns the current round, or the round in which the leader was elected.
     #[must_use]
     pub fn round(&self) -> i64 {
         self.round
     }
 
-    /// E16: this voter has dynamic reconfiguration switched on, or has not any more.
+    /// Records whether `voter` has dynamic reconfiguration enabled (E16).
+    ///
+    /// A change while LOOKING discards the round's votes, since it affects whether we abstain.
     fn set_peer_reconfig_enabled(&mut self, voter: ServerId, is_enabled: bool) {
         let changed = match is_enabled {
             true => self.reconfig_peers.insert(voter),
@@ -258,19 +264,17 @@ impl Election {
         }
     }
 
-    /// Whether its vote counts.
     fn can_vote(&self) -> bool {
-        // E12
+        // E12: observers do not vote.
         self.quorum.is_voter(self.my_id) && !self.is_abstaining()
     }
 
-    /// Whether it says that it does not vote.
     fn is_abstaining(&self) -> bool {
-        // E13, E16
+        // Abstain if the log may be lost (E13) or a peer has reconfiguration enabled (E16).
         self.looking.candidate.may_have_lost_log || !self.reconfig_peers.is_empty()
     }
 
-    /// Whom this member prefers while nobody is better.
+    /// Returns this member's vote for itself, or `NO_VOTE` if it cannot vote.
     fn initial_vote(&self) -> Vote {
         if !self.can_vote() {
             return NO_VOTE;
@@ -283,7 +287,7 @@ impl Election {
         }
     }
 
-    /// Prefers this one, and tells all.
+    /// Adopts `vote` and broadcasts it.
     fn update_proposal(&mut self, vote: Vote) {
         self.vote = vote;
         self.looking.finalize_at = None;
@@ -294,7 +298,7 @@ impl Election {
         self.broadcast();
     }
 
-    /// E2
+    /// Compares votes by epoch, then zxid, then server id. A zero-weight candidate never wins (E2).
     fn is_better(&self, candidate: Vote, other: Vote) -> bool {
         let order = |vote: Vote| (vote.peer_epoch, vote.zxid, vote.leader);
         self.quorum.can_lead(candidate.leader) && order(candidate) > order(other)
@@ -308,39 +312,43 @@ impl Election {
             return;
         }
         if !self.quorum.is_voter(notification.vote.leader) {
-            // E10
+            // E10: ignore votes for a non-voter.
             return;
         }
         if notification.round < self.round {
-            // E4
+            // E4: ignore a vote from an earlier round, and send ours so that the peer catches up.
             self.send_notification(from);
             return;
         }
         if notification.round > self.round {
-            // E3
+            // E3: join the later round and discard the votes collected so far.
             self.round = notification.round;
             self.looking.votes = Votes::default();
             let own = self.initial_vote();
             let is_better = self.is_better(notification.vote, own);
             self.update_proposal(if is_better { notification.vote } else { own });
         } else if self.is_better(notification.vote, self.vote) {
-            // E5
+            // E5: adopt a better vote from the same round.
             self.update_proposal(notification.vote);
         } else if self.is_better(self.vote, notification.vote) {
-            // E5: it may not have looked yet when it was told.
+            // E5: resend our vote, since the peer may not have been LOOKING when it first arrived.
             self.send_notification(from);
         }
         self.looking.votes.insert(from, notification);
     }
 
-    /// E13. Nobody votes for a worse history than its own, so whoever votes for none has none.
+    /// Tracks which voters have empty logs, and stops abstaining once all of them do (E13).
+    ///
+    /// A member never votes for a history worse than its own, so a vote for an empty log implies
+    /// that the sender's log is empty.
     fn track_empty_voters(&mut self, from: ServerId, notification: &Notification, is_first: bool) {
         if ![ABSTAIN_ZXID, Zxid(0)].contains(&notification.vote.zxid) {
             self.looking.empty_voters.remove(&from);
         } else if !is_first {
             self.looking.empty_voters.insert(from);
         } else if self.looking.candidate.may_have_lost_log {
-            // C5: it may be what that member said long ago. Whoever speaks of an earlier round than any is told the present vote.
+            // C5: the first notification on a connection may be a stale resend. Probe with round 0,
+            // which makes the peer reply with its current vote.
             let probe = Notification {
                 round: 0,
                 ..self.notification()
@@ -355,13 +363,14 @@ impl Election {
         }
     }
 
-    /// Whether all other voters have said that they have no transaction either.
     fn are_other_voters_empty(&self) -> bool {
         let mut others = self.quorum.voters().filter(|voter| *voter != self.my_id);
         others.all(|voter| self.looking.empty_voters.contains(&voter))
     }
 
-    /// E7
+    /// Handles a vote from a FOLLOWING or LEADING peer.
+    ///
+    /// E7: its leader is accepted once a quorum agrees and the leader itself reports LEADING.
     fn on_established_vote(&mut self, from: ServerId, notification: &Notification) {
         if notification.round == self.round {
             self.looking.votes.insert(from, notification);
@@ -380,7 +389,7 @@ impl Election {
     fn has_confirmed_leader(&self, votes: &Votes, notification: &Notification) -> bool {
         let leader = notification.vote.leader;
         let is_leader_confirmed = if leader == self.my_id {
-            // E8
+            // E8: votes for us from another round may predate our restart.
             notification.round == self.round
         } else {
             votes.is_leading(leader)
@@ -389,7 +398,9 @@ impl Election {
         is_leader_confirmed && self.quorum.is_quorum(|id| supporters.contains(&id))
     }
 
-    /// E6
+    /// Ends the election if a quorum shares our vote and no better one is expected.
+    ///
+    /// E6: waits `FINALIZE_WAIT` for a better vote, unless all connected voters have voted.
     fn try_finalize(&mut self, now: Duration) {
         if self.state != PeerState::Looking || self.round == 0 {
             return;
@@ -465,10 +476,11 @@ impl Election {
     }
 }
 
-/// Why a member keeps out of an ensemble, for its log.
-pub(crate) const RECONFIG_UNSUPPORTED: &str = "others have reconfigEnabled=true, and this member could not follow such changes: switch it off there";
+/// The reason logged when a member refuses to join an ensemble that uses dynamic reconfiguration.
+pub(crate) const RECONFIG_UNSUPPORTED: &str = "a peer has reconfigEnabled=true, but this server \
+    does not support dynamic reconfiguration; disable it on all peers";
 
-/// Whether a list of members has a version: without dynamic reconfiguration it is 0.
+/// Returns whether `config` has a nonzero version, which implies dynamic reconfiguration.
 pub(crate) fn has_config_version(config: &[u8]) -> bool {
     let mut lines = config.split(|byte| *byte == b'\n');
     let version = lines.find_map(|line| line.strip_prefix(b"version="));

@@ -1,4 +1,4 @@
-//! Each rule of the election by itself, and all of them in a network that loses connections.
+//! Unit tests for each election rule, and a property test over an unreliable network.
 
 use proptest::prelude::*;
 use zk_proto::quorum::Notification;
@@ -42,7 +42,7 @@ fn looking(vote: Vote, round: i64) -> Notification {
     notification(PeerState::Looking, vote, round)
 }
 
-/// Member 2 of three, or of five, which has looked since time 0.
+/// Returns server 2 of an ensemble with `voters` voters, LOOKING since time 0.
 fn member(voters: i64, own: Candidate) -> Election {
     let quorum = QuorumConfig::majority((1..=voters).map(ServerId));
     let mut election = Election::new(id(2), quorum, Bytes::new());
@@ -112,7 +112,7 @@ fn e3_later_round_discards_current_votes() {
         assert_eq!(take_sent(&mut election)[0], (1, winner, 4));
         assert!(
             !election.looking.votes.contains(id(1)),
-            "of the round before"
+            "votes from the previous round must be discarded"
         );
     }
 }
@@ -138,7 +138,7 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     assert_eq!(election.next_deadline(), Some(ms(210)));
     election.tick(ms(209));
     assert_eq!(election.state(), PeerState::Looking);
-    // A better one in the last moment begins the wait anew.
+    // A better vote just before the deadline restarts the finalize wait.
     let best = vote(1, candidate(2, 0));
     election.on_notification(ms(209), id(1), &looking(best, 1));
     take_sent(&mut election);
@@ -152,7 +152,7 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     );
 }
 
-/// It may have begun to look after it was told, and would elect a worse leader with others.
+/// The peer may have entered LOOKING after our broadcast, and could help elect a worse leader.
 #[test]
 fn e5_peer_with_worse_vote_is_sent_current_vote() {
     let own = candidate(1, 5);
@@ -161,7 +161,10 @@ fn e5_peer_with_worse_vote_is_sent_current_vote() {
     election.on_notification(ms(10), id(1), &looking(vote(1, candidate(1, 4)), 1));
     assert_eq!(take_sent(&mut election), [(1, vote(2, own), 1)]);
     election.on_notification(ms(10), id(3), &looking(vote(2, own), 1));
-    assert!(take_sent(&mut election).is_empty(), "it has the same");
+    assert!(
+        take_sent(&mut election).is_empty(),
+        "an equal vote needs no reply"
+    );
 }
 
 #[test]
@@ -255,7 +258,7 @@ fn e9_e10_looking_peers_and_non_voters_are_sent_current_vote() {
     assert_eq!(take_sent(&mut election), []);
     election.on_notification(ms(300), id(9), &looking(NO_VOTE, 1));
     assert_eq!(take_sent(&mut election), [(9, leader_vote, 1)]);
-    // While it looks, too; and votes for those without one are none.
+    // A LOOKING member also replies to non-voters, and ignores votes cast for them.
     let mut election = member(3, own);
     take_sent(&mut election);
     election.on_notification(ms(0), id(9), &looking(vote(9, candidate(9, 9)), 1));
@@ -318,7 +321,7 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
         peer_epoch: 0,
     };
     assert_eq!(take_sent(&mut election)[0], (1, abstention, 1));
-    // One with a history votes for itself. Without the third there is no quorum.
+    // A peer with a history votes for itself, but has no quorum without the third server.
     let other = vote(1, candidate(1, 5));
     election.on_notification(ms(0), id(1), &looking(other, 1));
     election.tick(ms(1000));
@@ -328,7 +331,7 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
             .iter()
             .all(|(_, vote, _)| *vote == abstention)
     );
-    // The others do not count it either.
+    // Other members do not count an abstention either.
     let mut voter = member(3, candidate(1, 5));
     voter.on_notification(
         ms(0),
@@ -343,11 +346,11 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
     );
     voter.tick(ms(1000));
     assert_eq!(voter.state(), PeerState::Looking);
-    // It follows those who have decided without it.
+    // The abstaining member follows a leader that the others elect.
     election.on_notification(ms(1000), id(3), &looking(other, 1));
     election.tick(ms(1200));
     assert_eq!(election.state(), PeerState::Following);
-    // If all are new, all vote.
+    // If all logs are empty, all members vote.
     let mut election = member(3, lost_log);
     take_sent(&mut election);
     for peer in [1, 3] {
@@ -356,7 +359,7 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
             ..abstention
         };
         election.on_notification(ms(0), id(peer), &looking(peer_vote, 1));
-        // That may be old. Everybody answers to the round 0.
+        // The first notification may be stale, so the member probes with round 0.
         let own = Vote {
             leader: id(2),
             ..abstention
@@ -368,7 +371,7 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
         take_sent(&mut election)[0],
         (1, vote(2, Candidate::default()), 2)
     );
-    // Whoever has lost the connection since then may repeat itself again.
+    // After each reconnect, the peer's first notification is treated as stale again.
     let mut election = member(3, lost_log);
     take_sent(&mut election);
     for _ in 0..3 {
@@ -408,12 +411,12 @@ fn e16_peer_with_reconfig_enabled_is_neither_followed_nor_led() {
         _ => true,
     };
     assert!(actions.iter().all(is_abstention), "{actions:?}");
-    // Nor does it believe a leader of theirs.
+    // The member does not follow a leader that has reconfiguration enabled.
     let leading = notification(PeerState::Leading, vote(3, own), 1);
     election.on_notification(ms(2), id(3), &with_version(leading, "100000000"));
     election.tick(ms(1000));
     assert_eq!(election.state(), PeerState::Looking);
-    // It was switched off.
+    // The member votes again once its peers have reconfiguration disabled.
     election.on_peer_connectivity(ms(1000), id(3), true);
     election.on_peer_connectivity(ms(1000), id(3), false);
     take_sent(&mut election);
@@ -440,7 +443,7 @@ fn e13_epoch_without_txns_counts_as_empty_log() {
     for _ in 0..2 {
         election.on_notification(ms(0), id(1), &looking(abstention, 1));
     }
-    // The first leader of all has crashed when its epoch was on disk, and nobody else's.
+    // The ensemble's first leader crashed after persisting its epoch, before any follower did.
     let first = Vote {
         leader: id(3),
         zxid: Zxid(0),
@@ -454,7 +457,7 @@ fn e13_epoch_without_txns_counts_as_empty_log() {
     election.on_notification(ms(0), id(3), &looking(first, 2));
     election.tick(ms(200));
     assert_eq!(election.state(), PeerState::Following);
-    // Nobody knows what the third one has, once it has said that it has something.
+    // The member keeps abstaining once server 3 reports a non-empty log.
     let mut election = member(3, lost_log);
     election.on_notification(ms(0), id(3), &looking(first, 1));
     election.on_notification(ms(0), id(3), &looking(vote(3, candidate(1, 5)), 1));
@@ -465,15 +468,15 @@ fn e13_epoch_without_txns_counts_as_empty_log() {
     assert_eq!(election.state(), PeerState::Looking);
 }
 
-/// Members whose messages are on their way. A connection keeps the newest one only, as in Apache ZooKeeper.
+/// A simulated ensemble. As in Apache ZooKeeper, a connection holds only the latest notification.
 struct Network {
     members: Vec<Election>,
     candidates: Vec<Candidate>,
-    /// By sender and receiver, both from 0.
+    /// Indexed by sender, then receiver, both zero-based.
     in_flight: Vec<Vec<Option<Notification>>>,
     partitioned: Vec<Vec<bool>>,
     now: Duration,
-    /// Since when each has had the leader that it has now.
+    /// When each member elected its current leader.
     elected_at: Vec<Duration>,
 }
 
@@ -511,7 +514,9 @@ impl Network {
                     self.in_flight[from][Self::index_of(to)] = Some(notification)
                 }
                 Action::Elected(_) => self.elected_at[from] = self.now,
-                Action::PeerReconfigEnabled(_) => unreachable!("there is no such member"),
+                Action::PeerReconfigEnabled(_) => {
+                    unreachable!("no simulated member enables reconfiguration")
+                }
             }
         }
     }
@@ -541,7 +546,8 @@ impl Network {
         for index in 0..self.members.len() {
             self.members[index].tick(self.now);
             self.flush_actions(index);
-            // What comes after the election: without a quorum of followers, or without a leader, it begins anew.
+            // Model the next phase: a leader without a quorum, or a follower without a leader,
+            // times out and returns to LOOKING.
             let vote = self.members[index].vote;
             let is_stable = match self.members[index].state() {
                 PeerState::Looking => true,
@@ -554,7 +560,7 @@ impl Network {
         }
     }
 
-    /// With the leader itself.
+    /// Returns the number of reachable members that follow `leader`, including the leader.
     fn follower_count(&self, leader: usize) -> usize {
         let follows = |index: &usize| {
             let member = &self.members[*index];
@@ -567,7 +573,7 @@ impl Network {
 }
 
 proptest! {
-    /// Whatever was lost before: once all can reach each other there is one leader, soon, and no quorum has a better candidate.
+    /// Once the network heals, one leader emerges and is at least as up to date as a quorum.
     #[test]
     fn election_converges_on_one_leader_after_faults_heal(
         histories in prop::collection::vec((0_u32..3, 0_u32..3, any::<bool>()), 3..6),
@@ -575,7 +581,7 @@ proptest! {
     ) {
         let count = histories.len();
         let candidates = histories.iter().enumerate().map(|(index, (epoch, counter, may_have_lost_log))| {
-            // With more of them nobody may lead.
+            // Only a minority may lose their logs, or no leader could be elected.
             if *may_have_lost_log && index < (count - 1) / 2 {
                 Candidate { may_have_lost_log: true, ..Candidate::default() }
             } else {
@@ -611,11 +617,12 @@ proptest! {
                 let has_any_txn = candidates.iter().any(|it| it.last_zxid != Zxid(0));
                 let voters = (0..count).filter(|index| !has_any_txn || !candidates[*index].may_have_lost_log);
                 let not_ahead = voters.filter(|index| log_position(*index) <= log_position(leader)).count();
-                prop_assert!(not_ahead > count / 2, "{leader} leads {candidates:?}");
+                prop_assert!(not_ahead > count / 2, "leader {leader} is not as up to date as a \
+                    quorum of {candidates:?}");
                 prop_assert!(!has_any_txn || !candidates[leader].may_have_lost_log);
                 break;
             }
-            prop_assert!(network.now < healed + Duration::from_secs(70), "no leader");
+            prop_assert!(network.now < healed + Duration::from_secs(70), "no leader elected after the network healed");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What members have said last, and who of them agrees.
+//! Vote tallying for leader election.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ struct ReceivedVote {
     round: i64,
 }
 
-/// By member.
+/// The latest vote from each member.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Votes(BTreeMap<ServerId, ReceivedVote>);
 
@@ -34,8 +34,10 @@ impl Votes {
         received.is_some_and(|received| received.state == PeerState::Leading)
     }
 
-    /// Who has the same vote. Those who have a leader agree about that one and its epoch; where somebody looks, all of the vote has to be the
-    /// same, and the round.
+    /// Returns the members whose vote matches `other`.
+    ///
+    /// If either side is LOOKING, the whole vote and the round must match. Otherwise only the
+    /// leader and its epoch are compared.
     pub(super) fn supporters_of(&self, other: &Notification) -> BTreeSet<ServerId> {
         let agrees = |received: &ReceivedVote| {
             if received.state == PeerState::Looking || other.state == PeerState::Looking {

@@ -1,4 +1,4 @@
-//! `Core`: what all parts of a member need.
+//! State shared by all phases of a member.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::disk::{DiskTracker, Ticket, Write};
 use crate::history::{History, Txn, is_successor};
 use crate::quorum_config::QuorumConfig;
 
-/// Between our members. The next leader serves within two seconds.
+/// The timeout cap between peers with extensions, chosen to fail over within two seconds.
 const MAX_EXTENDED_PEER_TIMEOUT: Duration = Duration::from_millis(1200);
 
-/// How long a leader goes on at least after it has doubted its tree.
+/// The minimum interval between leader step-downs caused by a digest mismatch.
 const DIGEST_STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -27,25 +27,25 @@ pub(super) struct Core {
     pub(super) config: Bytes,
     pub(super) disk: DiskTracker,
     pub(super) history: History,
-    /// On disk there is a snapshot with this one, and everything behind it.
+    /// The disk holds a snapshot covering this zxid and a complete log after it.
     pub(super) log_start: Zxid,
-    /// The last transaction that the replica has.
+    /// The zxid of the last transaction delivered to the replica.
     pub(super) last_applied: Zxid,
-    /// It may have lost what it has acknowledged, and has no leader's whole history since then.
+    /// Acknowledged transactions may have been lost. Cleared by a complete sync with a leader.
     pub(super) may_have_lost_log: bool,
-    /// Of an epoch.
+    /// The highest zxid counter to use within an epoch.
     pub(super) max_zxid_counter: u32,
-    /// Why this member needs an image is known: its log or its replica cannot be used.
+    /// The local log or data tree is unusable, so the next sync must be a SNAP.
     pub(super) needs_snapshot: bool,
-    /// When it gave up an epoch that it led, because its own tree was not what it had proposed.
+    /// When this member last stepped down as leader because of a digest mismatch.
     pub(super) last_digest_step_down: Option<Duration>,
-    /// The epoch in which it got the last one.
+    /// The epoch in which this member last received a snapshot.
     pub(super) last_snap_epoch: u32,
-    /// The leader to go back to.
+    /// The leader to reconnect to for a SNAP, skipping the election.
     pub(super) resync_leader: Option<ServerId>,
     pub(super) last_conn_id: u64,
     pub(super) counters: Counters,
-    /// Sessions that own clients have used, with their timeouts.
+    /// The recently active sessions of local clients, with their timeouts in milliseconds.
     pub(super) touched_sessions: BTreeMap<SessionId, i32>,
     pub(super) outputs: VecDeque<Output>,
 }
@@ -75,24 +75,26 @@ impl Core {
         ticket
     }
 
-    /// W6: the disk has the whole history of a leader.
+    /// Clears the lost-log marker, ordered after the writes of a leader's complete history (W6).
     pub(super) fn mark_log_complete(&mut self) {
         if std::mem::take(&mut self.may_have_lost_log) {
             self.write(Write::MayHaveLostLog(false));
         }
     }
 
-    /// Adds a transaction to the history.
+    /// Appends a transaction to the history and issues its log write.
     pub(super) fn append(&mut self, txn: Txn) -> Result<(), EndReason> {
         if !is_successor(self.history.last_zxid(), txn.zxid) {
-            return Err("a transaction does not follow the last one");
+            return Err(
+                "out-of-order PROPOSAL or INFORM: its zxid does not follow the last logged zxid",
+            );
         }
         let epoch = txn.zxid.epoch();
         let planned = self.disk.planned();
         if epoch > planned.accepted_epoch {
-            return Err("a transaction is of an epoch that was not accepted");
+            return Err("PROPOSAL or INFORM has an epoch later than this server's acceptedEpoch");
         }
-        // W2
+        // W2: persist `currentEpoch` before logging any transaction from that epoch.
         if epoch > planned.current_epoch {
             self.write(Write::CurrentEpoch(epoch));
         }
@@ -101,13 +103,13 @@ impl Core {
         Ok(())
     }
 
-    /// Has the replica built from the whole log, also from what is not committed.
+    /// Requests a rebuild of the replica from the whole log, including uncommitted transactions.
     pub(super) fn rebuild(&mut self) {
         self.outputs.push_back(Output::Rebuild);
         self.last_applied = self.history.last_zxid();
     }
 
-    /// Gives the replica what is committed up to this one.
+    /// Delivers the committed transactions up to and including `up_to` to the replica.
     pub(super) fn deliver(&mut self, up_to: Zxid) {
         let committed = self.history.after(self.last_applied);
         let committed = committed.take_while(|txn| txn.zxid <= up_to);
@@ -116,9 +118,12 @@ impl Core {
         self.history.trim(self.last_applied);
     }
 
-    /// The tree of this member, which leads, is not what it has proposed. H15: what it prepares next would rest on that tree. So it gives up, and
-    /// has the tree built anew: from its log, which is in order, or by the next leader. If not its tree but the digest were wrong, each such
-    /// transaction would cost an election; so it does not give up again within a minute.
+    /// Steps down because the leader's data tree does not match the digest it proposed (H15).
+    ///
+    /// Further transactions would be prepared against the corrupt tree. The log is intact, so the
+    /// tree is rebuilt from it or replaced by the next leader's snapshot. If the digests are at
+    /// fault instead, every transaction would trigger an election, so step-downs are limited to one
+    /// per minute.
     pub(super) fn on_leader_digest_mismatch(&mut self, now: Duration) -> Result<(), EndReason> {
         let cooldown_end = self
             .last_digest_step_down
@@ -127,17 +132,17 @@ impl Core {
             return Ok(());
         }
         self.last_digest_step_down = Some(now);
-        Err("the tree differs from what this leader has proposed")
+        Err("data tree digest does not match this leader's own PROPOSAL; stepping down")
     }
 
     pub(super) fn is_voter(&self, id: Option<ServerId>) -> bool {
         id.is_some_and(|id| self.quorum.is_voter(id))
     }
 
-    /// How long a leader and a learner may hear nothing of each other.
+    /// Returns how long a leader and a learner may go without a message from each other.
     pub(super) fn peer_timeout(&self, has_extensions: bool) -> Duration {
         let sync_timeout = self.ticks(self.timeouts.sync_limit);
-        // B7
+        // B7: peers with extensions use a shorter timeout for faster failover.
         if has_extensions {
             sync_timeout.min(MAX_EXTENDED_PEER_TIMEOUT)
         } else {
@@ -149,7 +154,7 @@ impl Core {
         self.timeouts.tick_time.saturating_mul(count)
     }
 
-    /// The sessions that were heard from since this was asked last.
+    /// Returns the sessions touched since the last call.
     pub(super) fn take_touched_sessions(&mut self) -> Vec<TouchedSession> {
         let touched_sessions = std::mem::take(&mut self.touched_sessions).into_iter();
         touched_sessions

@@ -1,6 +1,6 @@
-//! What a follower or an observer does: it takes the leader's history, and then one transaction after the other.
+//! The follower and observer roles: syncing with the leader, then applying its broadcasts.
 //!
-//! The rules are in `docs/reference/quorum-protocol.md`, by their names.
+//! Rule tags such as H9 refer to `docs/reference/quorum-protocol.md`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::disk::{Ticket, Write};
 use crate::election::{RECONFIG_UNSUPPORTED, has_config_version};
 use crate::history::Txn;
 
-/// How often to dial a leader that does not listen yet, and after which pauses.
+/// The number of attempts to reach a leader that is not accepting learners yet.
 const MAX_CONNECT_ATTEMPTS: u32 = 5;
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -27,39 +27,39 @@ pub(super) struct Learner {
     leader: ServerId,
     conn_id: QuorumConnId,
     stage: Stage,
-    /// That the leader has proposed.
+    /// The epoch that the leader proposed in LEADERINFO.
     epoch: u32,
-    /// All up to here is committed.
+    /// The highest zxid known to be committed.
     last_committed: Zxid,
-    /// What to say once something is written.
+    /// ACK and ACKEPOCH packets, each waiting for a write to become durable.
     pending_acks: VecDeque<(Ticket, QuorumMessage)>,
-    /// By which names own clients wait for their syncs.
+    /// The tokens of local clients' outstanding syncs, oldest first.
     pending_syncs: VecDeque<u64>,
     connect_attempts: u32,
-    /// The leader knows what our members have agreed on beyond the protocol of Apache ZooKeeper.
+    /// Whether the leader supports the `zk-zab` protocol extensions.
     pub(super) leader_has_extensions: bool,
-    /// It was told that this member has nothing, so that it sends an image.
+    /// Whether ACKEPOCH reported zxid 0 in order to force a SNAP.
     reported_empty_log: bool,
-    /// What an image has that was read on this connection.
+    /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
-    /// When the leader is left, if nothing is heard.
+    /// When the leader times out.
     deadline: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Dials at this time.
+    /// Waiting until this time to reconnect.
     Backoff(Duration),
     Connecting,
-    /// Has said who it is.
+    /// FOLLOWERINFO or OBSERVERINFO has been sent.
     AwaitLeaderInfo,
-    /// Has accepted the epoch.
+    /// The epoch is accepted; waiting for DIFF, TRUNC or SNAP.
     AwaitSyncMode,
-    /// Waits for an image that ends with this transaction.
+    /// Receiving a snapshot that ends at this zxid.
     AwaitSnapshot(Zxid),
-    /// Takes the history.
+    /// Receiving the leader's history, up to NEWLEADER.
     AwaitNewLeader,
-    /// Has the history, and waits for a quorum to have it.
+    /// Synced; waiting for a quorum to acknowledge NEWLEADER.
     AwaitUpToDate,
     Following,
 }
@@ -119,7 +119,7 @@ impl Learner {
             id: core.my_id,
             protocol: LearnerInfo::PROTOCOL,
             config_version: Some(0),
-            // P9
+            // P9: advertise our protocol extensions.
             extension: EXTENSION_MARKER,
         };
         let message = if core.quorum.is_voter(core.my_id) {
@@ -138,9 +138,9 @@ impl Learner {
         if !self.is_connected(conn_id) {
             return Ok(());
         }
-        // P10: a leader that does not know yet that it leads says nothing.
+        // P10: retry until LEADERINFO arrives, since the leader may not know yet that it won.
         if self.stage > Stage::AwaitLeaderInfo || self.connect_attempts == MAX_CONNECT_ATTEMPTS {
-            return Err("the connection to the leader is lost");
+            return Err("connection to the leader was lost or could not be established");
         }
         self.stage = Stage::Backoff(now.saturating_add(CONNECT_RETRY_DELAY));
         Ok(())
@@ -148,8 +148,8 @@ impl Learner {
 
     pub(super) fn tick(&mut self, core: &mut Core, now: Duration) -> Result<(), EndReason> {
         if now >= self.deadline {
-            // B7
-            return Err("the leader says nothing");
+            // B7: abandon an unresponsive leader.
+            return Err("timed out waiting for the leader");
         }
         if matches!(self.stage, Stage::Backoff(until) if now >= until) {
             self.connect_attempts += 1;
@@ -161,15 +161,18 @@ impl Learner {
         Ok(())
     }
 
-    /// Says what was waiting for the disk.
+    /// Sends the queued acknowledgments whose writes are now durable.
     pub(super) fn flush_acks(&mut self, core: &mut Core) {
         while let Some((ticket, _)) = self.pending_acks.front()
             && core.disk.is_durable(*ticket)
         {
-            let (_, ack) = self.pending_acks.pop_front().expect("there is one");
+            let (_, ack) = self
+                .pending_acks
+                .pop_front()
+                .expect("the loop condition checked the front entry");
             let next = self.pending_acks.front();
             let next = next.filter(|(ticket, _)| core.disk.is_durable(*ticket));
-            // B9
+            // B9: with extensions, ACKs are cumulative, so send only the last of a batch.
             if !(self.leader_has_extensions
                 && is_proposal_ack(&ack)
                 && next.is_some_and(|(_, next)| is_proposal_ack(next)))
@@ -179,18 +182,18 @@ impl Learner {
         }
     }
 
-    /// Says this when all is written that was asked for so far.
+    /// Queues `ack` to be sent once all writes issued so far are durable.
     fn queue_ack(&mut self, core: &Core, ack: QuorumMessage) {
         self.pending_acks.push_back((core.disk.last_issued(), ack));
     }
 
-    /// Q1
+    /// Forwards a client operation to the leader (Q1).
     pub(super) fn submit(&mut self, core: &mut Core, op: ClientOp) {
         let message = match op {
             ClientOp::Request(request) => QuorumMessage::Request(request),
             ClientOp::Sync(token) => {
                 self.pending_syncs.push_back(token);
-                // The leader looks at nothing but what kind of request it is.
+                // The leader only inspects the opcode, so the other fields are placeholders.
                 QuorumMessage::Request(ForwardedRequest {
                     session: SessionId(0),
                     cxid: Xid(0),
@@ -231,7 +234,8 @@ impl Learner {
                 | QuorumMessage::Snap(_)),
                 Stage::AwaitSyncMode,
             ) => self.start_sync(core, message),
-            // E16: until there was a leader, nobody's list had a version.
+            // E16: reconfiguration may first show up here, since configurations have no version
+            // until a leader is established.
             (QuorumMessage::NewLeader(_, config), Stage::AwaitNewLeader)
                 if has_config_version(&config) =>
             {
@@ -240,7 +244,7 @@ impl Learner {
             (QuorumMessage::NewLeader(epoch, _), Stage::AwaitNewLeader) => {
                 self.on_new_leader(core, epoch)
             }
-            // H9: a leader of Apache ZooKeeper may begin with what its image has.
+            // H9: an Apache leader may resend transactions that the snapshot already contains.
             (
                 QuorumMessage::Proposal(zxid, _)
                 | QuorumMessage::Commit(zxid)
@@ -250,7 +254,7 @@ impl Learner {
             (QuorumMessage::Proposal(zxid, bytes), stage) if stage >= Stage::AwaitNewLeader => {
                 self.append(core, Txn { zxid, bytes })?;
                 if stage >= Stage::AwaitUpToDate {
-                    // B5
+                    // B5: acknowledge each proposal once it is durable.
                     self.queue_ack(core, QuorumMessage::Ack(zxid));
                 }
                 Ok(())
@@ -266,24 +270,25 @@ impl Learner {
                 self.queue_ack(core, QuorumMessage::Ack(Zxid::new(self.epoch, 0)));
                 self.stage = Stage::Following;
                 self.deadline = now.saturating_add(core.peer_timeout(self.leader_has_extensions));
-                // H13
+                // H13: a quorum has the history, so apply the committed part and start serving.
                 core.deliver(self.last_committed);
                 core.outputs.push_back(Output::Role(self.role()));
                 Ok(())
             }
             (QuorumMessage::Ping(zxid), stage) => {
-                // B6
+                // B6: reply to PING only while serving.
                 if stage == Stage::Following {
-                    // Q5
+                    // Q5: the reply reports active sessions, because only the leader expires them.
                     let touched = core.take_touched_sessions();
                     core.send(self.conn_id, QuorumMessage::Pong(zxid, touched));
                 }
                 Ok(())
             }
             (QuorumMessage::Sync, Stage::Following) => {
-                // Q2
+                // Q2: SYNC replies arrive in request order.
                 let token = self.pending_syncs.pop_front();
-                let token = token.ok_or("the leader answers a sync that nobody has asked for")?;
+                let token = token
+                    .ok_or("unexpected SYNC from the leader: no sync request is outstanding")?;
                 core.outputs.push_back(Output::Synced(token));
                 Ok(())
             }
@@ -293,44 +298,71 @@ impl Learner {
                 Ok(())
             }
             (QuorumMessage::Other(_), _) => Ok(()),
-            _ => Err("the leader says something that has no place here"),
+            (_, Stage::Backoff(_) | Stage::Connecting | Stage::AwaitLeaderInfo) => {
+                Err("unexpected packet from the leader while waiting for LEADERINFO")
+            }
+            (_, Stage::AwaitSyncMode) => {
+                Err("unexpected packet from the leader while waiting for DIFF, TRUNC or SNAP")
+            }
+            (_, Stage::AwaitSnapshot(_)) => {
+                Err("unexpected packet from the leader while waiting for the snapshot after SNAP")
+            }
+            (_, Stage::AwaitNewLeader) => {
+                Err("unexpected packet from the leader while waiting for NEWLEADER")
+            }
+            (_, Stage::AwaitUpToDate) => {
+                Err("unexpected packet from the leader while waiting for UPTODATE")
+            }
+            (_, Stage::Following) => Err("unexpected packet from the leader after UPTODATE"),
         }
     }
 
-    /// P7
+    /// Handles LEADERINFO.
+    ///
+    /// P7: a later epoch is accepted, the already accepted epoch is acknowledged with -1, and an
+    /// earlier one is rejected.
     fn on_leader_info(&mut self, core: &mut Core, epoch: u32) -> Result<(), EndReason> {
         let durable = core.disk.durable();
         if epoch < durable.accepted_epoch || epoch > MAX_EPOCH {
-            return Err("the leader proposes an epoch that is over, or that cannot be");
+            return Err(
+                "LEADERINFO proposes an epoch that is older than this server's acceptedEpoch or \
+                 out of range",
+            );
         }
         let (mut last_zxid, mut current_epoch) = (durable.last_zxid, None);
         if epoch > durable.accepted_epoch {
             core.write(Write::AcceptedEpoch(epoch));
             current_epoch = Some(durable.current_epoch.cast_signed());
         } else if core.needs_snapshot && core.last_snap_epoch != epoch {
-            // H10: that does not count, so it may be less than the truth.
+            // H10: report zxid 0 to force a SNAP. Underreporting is safe here, because a repeated
+            // ACKEPOCH does not count toward the quorum.
             last_zxid = Zxid(0);
             self.reported_empty_log = true;
         }
         self.epoch = epoch;
         self.stage = Stage::AwaitSyncMode;
-        // P8
+        // P8: send ACKEPOCH only once the accepted epoch is durable.
         self.queue_ack(core, QuorumMessage::AckEpoch(last_zxid, current_epoch));
         Ok(())
     }
 
-    /// H9
+    /// Handles the DIFF, TRUNC or SNAP that must precede any transactions (H9).
     fn start_sync(&mut self, core: &mut Core, message: QuorumMessage) -> Result<(), EndReason> {
         if core.may_have_lost_log {
-            // W6
+            // W6: persist the marker first, so that a partial history cannot win an election after
+            // a crash.
             core.write(Write::MayHaveLostLog(true));
         }
         match message {
             QuorumMessage::Snap(last_zxid) => self.stage = Stage::AwaitSnapshot(last_zxid),
-            // All comes from the beginning on.
+            // We reported an empty log, so the leader resends its history from the start.
             _ if self.reported_empty_log => return self.truncate(core, Zxid(0)),
             _ if core.needs_snapshot && core.last_snap_epoch != self.epoch => {
-                return Err(self.schedule_snap_sync(core, "this history does not help"));
+                return Err(self.schedule_snap_sync(
+                    core,
+                    "leader sent DIFF or TRUNC, but this server needs a SNAP; reconnecting to \
+                     request one",
+                ));
             }
             QuorumMessage::Trunc(last_zxid) => return self.truncate(core, last_zxid),
             _ => self.continue_sync_after(core.history.last_zxid()),
@@ -338,7 +370,9 @@ impl Learner {
         Ok(())
     }
 
-    /// The history goes on behind this one, and up to it all is committed once a quorum has it.
+    /// Starts accepting transactions after `last_zxid`.
+    ///
+    /// Everything up to `last_zxid` counts as committed once a quorum has synced.
     fn continue_sync_after(&mut self, last_zxid: Zxid) {
         self.stage = Stage::AwaitNewLeader;
         self.last_committed = last_zxid;
@@ -347,10 +381,11 @@ impl Learner {
     fn truncate(&mut self, core: &mut Core, last_zxid: Zxid) -> Result<(), EndReason> {
         let is_in_log = last_zxid >= core.log_start && last_zxid <= core.history.last_zxid();
         if !is_in_log && last_zxid != Zxid(0) {
-            // H10
-            return Err(
-                self.schedule_snap_sync(core, "the disk cannot go back to this transaction")
-            );
+            // H10: fall back to a SNAP if the log cannot be truncated to this zxid.
+            return Err(self.schedule_snap_sync(
+                core,
+                "cannot apply TRUNC from the leader: its zxid is outside the local transaction log",
+            ));
         }
         core.history.truncate(last_zxid);
         core.log_start = core.log_start.min(last_zxid);
@@ -364,7 +399,7 @@ impl Learner {
         Ok(())
     }
 
-    /// P10
+    /// Restarts the `initLimit` timeout after each snapshot chunk (P10).
     pub(super) fn on_snapshot_progress(&mut self, core: &Core, now: Duration) {
         if matches!(self.stage, Stage::AwaitSnapshot(_)) {
             self.deadline = now.saturating_add(core.ticks(core.timeouts.init_limit));
@@ -377,10 +412,10 @@ impl Learner {
 
     pub(super) fn on_snapshot_received(&mut self, core: &mut Core) -> Result<(), EndReason> {
         let Stage::AwaitSnapshot(last_zxid) = self.stage else {
-            return Err("an image came that has no place here");
+            return Err("received a snapshot from the leader without a preceding SNAP");
         };
         if last_zxid.epoch() > core.disk.planned().accepted_epoch {
-            return Err("an image is of an epoch that was not accepted");
+            return Err("SNAP from the leader has an epoch later than this server's acceptedEpoch");
         }
         core.write(Write::InstallSnapshot(last_zxid));
         core.outputs.push_back(Output::InstallSnapshot);
@@ -399,7 +434,10 @@ impl Learner {
         appended.map_err(|reason| self.schedule_snap_sync(core, reason))
     }
 
-    /// H10: gives up, and goes back to this leader for an image. One for each epoch is enough: if it did not help, the next one would not.
+    /// Arranges to reconnect to this leader for a SNAP, and returns `reason` (H10).
+    ///
+    /// At most one snapshot is requested per epoch: if the first did not help, neither would a
+    /// second.
     fn schedule_snap_sync(&self, core: &mut Core, reason: EndReason) -> EndReason {
         if core.last_snap_epoch != self.epoch {
             core.needs_snapshot = true;
@@ -409,17 +447,21 @@ impl Learner {
     }
 
     pub(super) fn on_digest_mismatch(&self, core: &mut Core) -> Result<(), EndReason> {
-        // H11
+        // H11: a digest mismatch triggers a SNAP, at most once per epoch.
         if self.stage != Stage::Following || core.last_snap_epoch == self.epoch {
             return Ok(());
         }
-        Err(self.schedule_snap_sync(core, "the tree differs from the leader's"))
+        Err(self.schedule_snap_sync(
+            core,
+            "data tree digest does not match the leader's; reconnecting to request a SNAP",
+        ))
     }
 
-    /// H12
+    /// Handles NEWLEADER, which is acknowledged once the history and then the epoch are durable
+    /// (H12).
     fn on_new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), EndReason> {
         if epoch != Zxid::new(self.epoch, 0) {
-            return Err("the leader begins another epoch than it has proposed");
+            return Err("NEWLEADER does not match the epoch proposed in LEADERINFO");
         }
         if core.disk.planned().current_epoch < self.epoch {
             core.write(Write::CurrentEpoch(self.epoch));
@@ -427,7 +469,7 @@ impl Learner {
         core.mark_log_complete();
         self.queue_ack(core, QuorumMessage::Ack(epoch));
         self.stage = Stage::AwaitUpToDate;
-        // Proposals that came before, and are not committed.
+        // Also acknowledge the uncommitted proposals that arrived before NEWLEADER.
         let uncommitted: Vec<_> = core
             .history
             .after(self.last_committed)
@@ -439,16 +481,17 @@ impl Learner {
         Ok(())
     }
 
-    /// B5
+    /// Commits `zxid`, which must be the oldest uncommitted proposal (B5).
     fn commit(&mut self, core: &mut Core, zxid: Zxid) -> Result<(), EndReason> {
         let mut uncommitted = core.history.after(self.last_committed);
         let is_expected = match self.leader_has_extensions {
-            // B9
+            // B9: with extensions, a COMMIT covers all proposals up to its zxid.
             true => zxid > self.last_committed && core.history.contains(zxid),
             false => uncommitted.next().is_some_and(|next| next.zxid == zxid),
         };
         if !is_expected {
-            let reason = "the leader commits something else than the oldest proposal";
+            let reason = "out-of-order COMMIT from the leader: its zxid does not match the next \
+                uncommitted proposal";
             return Err(self.schedule_snap_sync(core, reason));
         }
         self.last_committed = zxid;
@@ -459,7 +502,7 @@ impl Learner {
     }
 }
 
-/// Whether this is about a transaction, and not about the beginning of an epoch.
+/// Returns whether `message` acknowledges a proposal rather than the start of an epoch.
 fn is_proposal_ack(message: &QuorumMessage) -> bool {
     matches!(message, QuorumMessage::Ack(zxid) if zxid.counter() > 0)
 }

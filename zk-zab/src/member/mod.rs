@@ -1,54 +1,75 @@
-//! `Member`: one member's part in the ensemble, from the election to the broadcast of transactions. It is ZAB, in the words of Apache ZooKeeper.
+//! The ZAB state machine of one ensemble member, from leader election to broadcast.
 //!
-//! A member looks for a leader. Then it leads, or learns from the leader, until a connection, the disk's answers or the time say that this is over,
-//! and it looks again. Each part has a place: [`leader`] and [`learner`]. Here is what they share, and the way from one to the next.
+//! A member starts in LOOKING. After the election it acts as a [`leader`] or a [`learner`] until a
+//! lost connection, a timeout or another failure ends that role, and then returns to LOOKING. This
+//! module holds the shared state and the transitions between these phases.
 //!
-//! # For whoever connects it
+//! # Driving a member
 //!
-//! Tell the member what happens, with the time. After each call take [outputs](Member::poll_output) until there are none, and do them in their
-//! order. Call [`tick`](Member::tick) when it [wants to be woken](Member::next_deadline).
+//! Report each event to the member along with the current time. After each call, drain
+//! [`poll_output`](Member::poll_output) and execute the outputs in order. Call
+//! [`tick`](Member::tick) when [`next_deadline`](Member::next_deadline) is reached.
 //!
-//! | what happens | call | what comes of it |
-//! |---|---|---|
-//! | the election port | [`on_peer_connectivity`](Member::on_peer_connectivity), [`on_notification`](Member::on_notification) | [`SendNotification`](Output::SendNotification) |
-//! | the quorum port | [`next_conn_id`](Member::next_conn_id), [`on_connect`](Member::on_connect), [`on_message`](Member::on_message), [`on_snapshot_progress`](Member::on_snapshot_progress), [`on_snapshot_sent`](Member::on_snapshot_sent), [`on_snapshot_received`](Member::on_snapshot_received), [`on_disconnect`](Member::on_disconnect) | [`Connect`](Output::Connect), [`Send`](Output::Send), [`SendSnapshot`](Output::SendSnapshot), [`Close`](Output::Close) |
-//! | the disk | [`on_persisted`](Member::on_persisted), [`on_log_read`](Member::on_log_read), [`on_log_unavailable`](Member::on_log_unavailable) | [`Write`](Output::Write), [`ReadLog`](Output::ReadLog) |
-//! | the replica | [`on_digest_mismatch`](Member::on_digest_mismatch) | [`Deliver`](Output::Deliver), [`Rebuild`](Output::Rebuild), [`InstallSnapshot`](Output::InstallSnapshot) |
-//! | a client writes, or begins or ends a session | [`forward`](Member::forward) | [`Deliver`](Output::Deliver) of its transaction |
-//! | a client syncs | [`sync`](Member::sync) | [`Synced`](Output::Synced) |
-//! | a client comes with the session that it had at another member | [`revalidate`](Member::revalidate) | [`Revalidated`](Output::Revalidated) |
-//! | a client is heard from | [`touch`](Member::touch) | |
-//! | on a leader, the preparation | [`propose`](Member::propose), [`reply_to_revalidation`](Member::reply_to_revalidation) | [`Prepare`](Output::Prepare), [`Revalidate`](Output::Revalidate), [`Touched`](Output::Touched) |
+//! * Election port: [`Member::on_peer_connectivity`] and [`Member::on_notification`] produce
+//!   [`Output::SendNotification`].
+//! * Quorum port: call [`Member::next_conn_id`], [`Member::on_connect`], [`Member::on_message`],
+//!   [`Member::on_snapshot_progress`], [`Member::on_snapshot_sent`],
+//!   [`Member::on_snapshot_received`] and [`Member::on_disconnect`]. Execute [`Output::Connect`],
+//!   [`Output::Send`], [`Output::SendSnapshot`] and [`Output::Close`].
+//! * Disk: complete [`Output::Write`] with [`Member::on_persisted`], and [`Output::ReadLog`] with
+//!   [`Member::on_log_read`] or [`Member::on_log_unavailable`].
+//! * Replica: execute [`Output::Deliver`], [`Output::Rebuild`] and [`Output::InstallSnapshot`].
+//!   Report divergence with [`Member::on_digest_mismatch`].
+//! * Client writes, and session creation and close: [`Member::forward`] results in an
+//!   [`Output::Deliver`] of the request's transaction.
+//! * Client syncs: [`Member::sync`] results in [`Output::Synced`].
+//! * Sessions that move here from another member: [`Member::revalidate`] results in
+//!   [`Output::Revalidated`].
+//! * Client activity: call [`Member::touch`].
+//! * Request processing on the leader: respond to [`Output::Prepare`] with [`Member::propose`] and
+//!   to [`Output::Revalidate`] with [`Member::reply_to_revalidation`]. Extend the sessions listed
+//!   in [`Output::Touched`].
 //!
-//! A leader asks its own clients' requests of itself: for them it is a member like the others.
+//! The leader submits requests from its local clients through the same calls as any other member.
 //!
-//! **Requests.** `Asked` gives a leader's preparation every request in the order in which its connection has it. The answer to each is exactly one
-//! transaction, with the session and the number of the request in its header, also if it is refused or makes no sense. It may be proposed at once
-//! or later, but in the order of the requests; what came on a connection that is [gone](Member::is_connected) by then is void. Transactions of the leader itself (a session is over) may come between them. If there is
-//! [no number](Member::next_zxid) for one, the role ends soon, and the request with it.
+//! **Requests.** The leader emits `Prepare` for each request in the order it arrived on its
+//! connection. The caller must propose exactly one transaction per request, with the request's
+//! session id and cxid in the header, even if the request is rejected or malformed. Proposals may
+//! be deferred but must stay in request order. Drop a request whose connection has
+//! [closed](Member::is_connected) in the meantime. Transactions that the leader originates, such as
+//! session expiry, may be interleaved. If [no zxid is available](Member::next_zxid), the role is
+//! about to end and the request is dropped with it.
 //!
-//! **Order.** `Deliver` has the order of the history. On a learner, `Synced` has its place in it: behind all that the member has forwarded before,
-//! and before all that it forwards later. So a learner finds the request that a transaction or a sync answers at the head of one queue. On a
-//! leader, later transactions may come out before `Synced`, which still needs the word of the others; earlier ones never come behind it.
+//! **Ordering.** `Deliver` follows zxid order. On a learner, `Synced` comes after the transactions
+//! of all requests forwarded before the sync and before those of all later requests, so a single
+//! FIFO queue can match transactions and syncs to their requests. On the leader, later transactions
+//! may be delivered before `Synced`, which has to wait for a quorum to confirm leadership. Earlier
+//! transactions are always delivered first.
 //!
-//! **The disk.** Writes are done one after the other. One that fails ends the member: start it again, with what the disk has then. The member never
-//! waits for the disk itself, so that it answers others while a write takes long.
+//! **Disk.** Writes must be executed in order. A failed write is fatal: restart the member from the
+//! state on disk. The member never blocks on the disk, so it keeps responding to its peers during a
+//! slow write.
 //!
-//! **The end of a role.** [`Role(Looking)`](Output::Role) means that nobody answers any more what was asked before: no `Synced` and no
-//! `Revalidated` of that time will come, and what came with `Asked` and is not proposed is void. Ask again in the next role. What comes out
-//! before `Role` is of the old role, and whoever has answers for that one may still give them: they are ignored.
+//! **End of a role.** [`Role(Looking)`](Output::Role) cancels all outstanding requests. No `Synced`
+//! or `Revalidated` will arrive for them, and any `Prepare` that has not been proposed must be
+//! dropped. Resubmit them in the next role. Outputs that precede `Role` belong to the old role;
+//! responding to them is harmless, because the responses are ignored.
 //!
-//! **Clients that stay over a change of leaders.** When the next role begins, each write that was forwarded before has come with `Deliver`, or is
-//! [undecided](Member::uncommitted) and will, or was lost and can be forwarded again (Q7). Only if [`InstallSnapshot`](Output::InstallSnapshot) or
-//! [`Rebuild`](Output::Rebuild) came between, nobody knows. Before a member forwards something for a
-//! session that it has kept, it has to `revalidate` it: to a new leader, or on a new connection, the session belongs to nobody.
+//! **Keeping clients across a leader change.** When the next role starts, each write forwarded
+//! earlier has either been delivered, is [uncommitted](Member::uncommitted) and will be delivered,
+//! or was lost and can be forwarded again (Q7). The outcome is unknown only if an
+//! [`InstallSnapshot`](Output::InstallSnapshot) or [`Rebuild`](Output::Rebuild) occurred in
+//! between. The caller must `revalidate` a retained session before forwarding requests for it,
+//! because session ownership does not carry over to a new leader or a new connection.
 //!
 //! # Invariants
 //!
-//! * The history in memory is that of the log, with what is being written.
-//! * A part ends only when everything that it has asked to be written is. So a vote tells what is on disk.
-//! * What is [delivered](Output::Deliver) is committed: a quorum has it, and every later leader will. The one exception is the end of a log from
-//!   which the replica is built, when a member starts or by [`Output::Rebuild`]: it may be forgotten again.
+//! * The in-memory history matches the log, including writes in flight.
+//! * The next phase starts only after all writes of the previous one are durable, so a vote always
+//!   reflects the state on disk.
+//! * Every [delivered](Output::Deliver) transaction is committed: a quorum has it, and so will
+//!   every later leader. The only uncommitted state in a replica is the tail of the log replayed at
+//!   startup or by [`Output::Rebuild`], which may later be truncated.
 
 mod core;
 mod leader;
@@ -75,29 +96,32 @@ use learner::Learner;
 pub use output::{Counters, LearnerStats, Output, QuorumConnId, RecoveredState, Role};
 use pending_learners::PendingLearners;
 
-/// What our members say behind the greetings of Apache ZooKeeper, whose members ignore it.
+/// The marker appended to FOLLOWERINFO, OBSERVERINFO and LEADERINFO to advertise our extensions.
+///
+/// The extensions are a shorter peer timeout (B7) and cumulative ACKs and COMMITs (B9). Apache
+/// ZooKeeper ignores the marker.
 const EXTENSION_MARKER: Bytes = Bytes::from_static(b"zk-zab 1");
 
-/// Later ones may say another number, and more behind it.
+/// Returns whether the peer sent the marker. Accepts any version number and trailing data.
 fn has_extension_marker(extension: &[u8]) -> bool {
     extension.starts_with(b"zk-zab ")
 }
 
-/// The last epoch: zxids beyond it would be negative.
+/// The highest valid epoch. Later epochs would make zxids negative.
 const MAX_EPOCH: u32 = i32::MAX.cast_unsigned();
 
-/// How long things may take, as in `zoo.cfg`.
+/// The quorum timeouts, as configured in `zoo.cfg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// `tickTime`.
+    /// The length of one tick (`tickTime`).
     pub tick_time: Duration,
-    /// `initLimit`: how many ticks a leader and its learners have to agree on a history.
+    /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
-    /// `syncLimit`: after how many ticks of silence one is given up.
+    /// The number of ticks without a message after which a peer times out (`syncLimit`).
     pub sync_limit: u32,
 }
 
-/// One member's part in the ensemble.
+/// The ZAB state machine of one ensemble member.
 #[derive(Debug)]
 pub struct Member {
     core: Core,
@@ -108,14 +132,14 @@ pub struct Member {
 
 #[derive(Debug)]
 enum Phase {
-    /// The last part is over, and the disk is not done with it.
+    /// The previous role has ended, and the member is waiting for its writes to become durable.
     Draining,
     Looking,
     Leading(Leader),
     Learning(Learner),
 }
 
-/// What clients want of the leader, at whichever member they are.
+/// A client operation that the leader must handle, submitted on any member.
 #[derive(Debug)]
 enum ClientOp {
     Request(ForwardedRequest),
@@ -123,11 +147,13 @@ enum ClientOp {
     Revalidate(TouchedSession),
 }
 
-/// Why a part is over: see [`Output::RoleEnded`].
+/// The reason a role ended, reported through [`Output::RoleEnded`].
 type EndReason = &'static str;
 
 impl Member {
-    /// Starts, and looks for a leader. `config` is the text of the ensemble's members.
+    /// Creates a member from its recovered state and starts leader election.
+    ///
+    /// `config` is the ensemble's membership configuration text.
     #[must_use]
     pub fn start(
         now: Duration,
@@ -172,17 +198,18 @@ impl Member {
         member
     }
 
-    /// Ends epochs that this member leads behind this counter, and not at the end of all numbers: so a test sees what happens there.
+    /// Sets the highest zxid counter this member uses as leader, so that tests can force a
+    /// rollover.
     pub fn set_max_zxid_counter(&mut self, max_zxid_counter: u32) {
         self.core.max_zxid_counter = max_zxid_counter;
     }
 
-    /// What is to be done next; `None` if nothing is.
+    /// Returns the next output to execute, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.core.outputs.pop_front()
     }
 
-    /// What this member does.
+    /// Returns the member's current role.
     #[must_use]
     pub fn role(&self) -> Role {
         match &self.phase {
@@ -192,7 +219,7 @@ impl Member {
         }
     }
 
-    /// Who follows this member; `None` if it does not lead.
+    /// Returns statistics about connected learners, or `None` if this member is not the leader.
     #[must_use]
     pub fn learner_stats(&self) -> Option<LearnerStats> {
         match &self.phase {
@@ -203,7 +230,7 @@ impl Member {
         }
     }
 
-    /// Returns the counters since start-up or the last [reset](Self::reset_counters).
+    /// Returns the counters since startup or the last [reset](Self::reset_counters).
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.core.counters
@@ -214,50 +241,53 @@ impl Member {
         self.core.counters = Counters::default();
     }
 
-    /// The text of the ensemble's members that it was started with.
+    /// Returns the membership configuration text that the member was started with.
     #[must_use]
     pub fn config(&self) -> &Bytes {
         &self.core.config
     }
 
-    /// Whether it has a vote. Others only observe.
+    /// Returns whether this member is a voter rather than an observer.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.core.is_voter(Some(self.core.my_id))
     }
 
-    /// There is a connection to the election port of this member, or from it; or there is none any more.
+    /// Handles the election port connection to `peer` going up or down.
     pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
         self.election.on_peer_connectivity(now, peer, is_up);
         self.advance(now);
     }
 
-    /// This member says so on the election port.
+    /// Handles a notification received on the election port.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
         self.election.on_notification(now, from, notification);
         self.advance(now);
     }
 
-    /// There is a connection on the quorum port: one that was [dialled](Output::Connect), or one of a learner, with a number above all before.
+    /// Handles a newly established quorum port connection.
+    ///
+    /// This is either an outbound connection requested by [`Output::Connect`], or an inbound one
+    /// from a learner, whose id must be greater than all earlier ids.
     pub fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
         match &mut self.phase {
             Phase::Learning(learner) if learner.is_connecting(conn_id) => {
                 learner.on_connect(&mut self.core);
             }
             Phase::Leading(leader) => leader.on_connect(now, conn_id),
-            // P10
+            // P10: hold the connection briefly, in case this member is about to win the election.
             Phase::Draining | Phase::Looking if self.pending_learners.on_connect(now, conn_id) => {}
             _ => self.core.close(conn_id),
         }
         self.advance(now);
     }
 
-    /// A number for a connection that somebody has made to the quorum port.
+    /// Allocates an id for an inbound quorum port connection.
     pub fn next_conn_id(&mut self) -> QuorumConnId {
         self.core.next_conn_id()
     }
 
-    /// There is no such connection any more, or it could not be made.
+    /// Handles a closed quorum port connection or a failed connection attempt.
     pub fn on_disconnect(&mut self, now: Duration, conn_id: QuorumConnId) {
         let result = match &mut self.phase {
             Phase::Leading(leader) => leader.on_disconnect(&mut self.core, conn_id),
@@ -270,7 +300,7 @@ impl Member {
         self.advance_or_end_role(now, result);
     }
 
-    /// This came on the quorum port.
+    /// Handles a packet received on the quorum port.
     pub fn on_message(&mut self, now: Duration, conn_id: QuorumConnId, message: QuorumMessage) {
         let result = match &mut self.phase {
             Phase::Leading(leader) => leader.on_message(&mut self.core, now, conn_id, message),
@@ -288,7 +318,9 @@ impl Member {
         self.advance_or_end_role(now, result);
     }
 
-    /// A piece of an image was taken by the connection, or has come on it. Large ones take long: both sides have as much time again.
+    /// Reports that a snapshot chunk was sent or received on `conn_id`.
+    ///
+    /// This restarts the `initLimit` timeout, so that large snapshots have time to transfer.
     pub fn on_snapshot_progress(&mut self, now: Duration, conn_id: QuorumConnId) {
         match &mut self.phase {
             Phase::Leading(leader) => leader.on_snapshot_progress(&self.core, now, conn_id),
@@ -299,7 +331,7 @@ impl Member {
         }
     }
 
-    /// All of the image is sent that [`SendSnapshot`](Output::SendSnapshot) has asked for.
+    /// Reports that the snapshot requested by [`Output::SendSnapshot`] has been sent in full.
     pub fn on_snapshot_sent(&mut self, now: Duration, conn_id: QuorumConnId) {
         if let Phase::Leading(leader) = &mut self.phase {
             leader.on_snapshot_progress(&self.core, now, conn_id);
@@ -308,14 +340,19 @@ impl Member {
         self.advance(now);
     }
 
-    /// Whether this member waits for the image behind a [`Snap`](QuorumMessage::Snap) on this connection. If not, what has come of it is of no use
-    /// any more, whoever has ended the connection.
+    /// Returns whether this member awaits the snapshot following a SNAP on `conn_id`.
+    ///
+    /// If not, discard any partially received snapshot, regardless of which side closed the
+    /// connection.
     #[must_use]
     pub fn expects_snapshot(&self, conn_id: QuorumConnId) -> bool {
         matches!(&self.phase, Phase::Learning(learner) if learner.expects_snapshot(conn_id))
     }
 
-    /// The image behind a [`Snap`](QuorumMessage::Snap) has been read, and is whole. False if it came too late or had no place, so that no
+    /// Reports that the complete snapshot following a [`Snap`](QuorumMessage::Snap) has been
+    /// received.
+    ///
+    /// Returns `false` if the snapshot is late or unexpected, in which case no
     /// [`InstallSnapshot`](Output::InstallSnapshot) follows.
     pub fn on_snapshot_received(&mut self, now: Duration, conn_id: QuorumConnId) -> bool {
         let result = match &mut self.phase {
@@ -330,30 +367,47 @@ impl Member {
         is_installed
     }
 
-    /// This write and all before it are durable.
+    /// Reports that all writes up to and including `ticket` are durable.
     pub fn on_persisted(&mut self, now: Duration, ticket: Ticket) {
         self.core.disk.on_persisted(ticket);
         self.advance(now);
     }
 
-    /// Passes on what a client of this member wants: a write, or the beginning or end of a session. Its transaction comes with
-    /// [`Deliver`](Output::Deliver), and names the same session and number. So the number has to be the server's own: a client begins its numbers
-    /// anew with each connection. False if there is no leader now: nothing was sent.
+    /// Forwards a client's write, session creation or session close to the leader.
+    ///
+    /// The resulting transaction arrives as a [`Deliver`](Output::Deliver) with the same session id
+    /// and cxid. The server must assign the cxid itself, because clients restart their xids on each
+    /// connection.
+    ///
+    /// Returns `false`, without sending anything, if there is no leader.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `request` is a sync. Use [`sync`](Self::sync) instead.
     pub fn forward(&mut self, request: ForwardedRequest) -> bool {
-        assert_ne!(request.op, OpCode::SYNC, "`sync` asks for that");
+        assert_ne!(
+            request.op,
+            OpCode::SYNC,
+            "sync requests must be submitted with `Member::sync`"
+        );
         self.submit(ClientOp::Request(request))
     }
 
-    /// Asks for [`Synced`](Output::Synced) with this token, once the replica has all that any client had an answer to. False if there is no
-    /// leader now.
+    /// Starts a sync with the leader.
+    ///
+    /// The member emits [`Synced`](Output::Synced) with `token` once the replica has every write
+    /// that had been acknowledged to any client before this call. Returns `false` if there is no
+    /// leader.
     pub fn sync(&mut self, now: Duration, token: u64) -> bool {
         let is_submitted = self.submit(ClientOp::Sync(token));
         self.advance(now);
         is_submitted
     }
 
-    /// Asks whether this session lives, which a client wants to go on with at this member, with this timeout in milliseconds.
-    /// [`Revalidated`](Output::Revalidated) is the answer. False if there is no leader now.
+    /// Checks with the leader that a session is still valid, so that a client can resume it here.
+    ///
+    /// `timeout` is the session timeout in milliseconds. The result arrives as
+    /// [`Revalidated`](Output::Revalidated). Returns `false` if there is no leader.
     pub fn revalidate(&mut self, session: SessionId, timeout: i32) -> bool {
         self.submit(ClientOp::Revalidate(TouchedSession {
             id: session,
@@ -361,7 +415,9 @@ impl Member {
         }))
     }
 
-    /// The answer to [`Revalidate`](Output::Revalidate). If the session lives, it belongs to this connection from now on.
+    /// Replies to an [`Output::Revalidate`].
+    ///
+    /// If the session is valid, the member on connection `from` owns it from now on.
     pub fn reply_to_revalidation(
         &mut self,
         from: QuorumConnId,
@@ -373,16 +429,19 @@ impl Member {
         }
     }
 
-    /// A client of this member was heard from, whose session has this timeout in milliseconds. The leader's [`Touched`](Output::Touched) has it
-    /// soon.
+    /// Records activity on a local client's session, whose `timeout` is in milliseconds.
+    ///
+    /// The leader reports it shortly afterward in [`Touched`](Output::Touched).
     pub fn touch(&mut self, session: SessionId, timeout: i32) {
         if self.role() != Role::Looking {
             self.core.touched_sessions.insert(session, timeout);
         }
     }
 
-    /// Whether a connection of a learner is still there, for [`Prepare`](Output::Prepare) that is done later than it came out. What came on one that
-    /// is gone must not become a transaction: the learner asks again on the next one.
+    /// Returns whether this member is the leader and the learner on `conn_id` is still connected.
+    ///
+    /// Check this before handling a deferred [`Prepare`](Output::Prepare). A request from a closed
+    /// connection must not be proposed, because the learner resubmits it on its next connection.
     #[must_use]
     pub fn is_connected(&self, conn_id: QuorumConnId) -> bool {
         match &self.phase {
@@ -393,7 +452,7 @@ impl Member {
         }
     }
 
-    /// Returns whether this member leads, and the member at `conn_id` runs this crate.
+    /// Returns whether this member is the leader and the member on `conn_id` also runs `zk-zab`.
     #[must_use]
     pub fn learner_has_extensions(&self, conn_id: QuorumConnId) -> bool {
         match &self.phase {
@@ -404,7 +463,7 @@ impl Member {
         }
     }
 
-    /// Returns whether this member has a role in `epoch`, and its leader runs this crate.
+    /// Returns whether this member is serving in `epoch` under a leader that runs `zk-zab`.
     #[must_use]
     pub fn leader_has_extensions(&self, epoch: u32) -> bool {
         match (&self.phase, self.role()) {
@@ -415,14 +474,20 @@ impl Member {
         }
     }
 
-    /// Transactions that are in the log, or on their way there, and that the ensemble has not agreed on. When a member begins to serve, a request
-    /// that it has passed on before may be among them. Then it must not ask for it again. An observer knows this of leaders of this crate alone:
-    /// others do not wait until what it has asked for before is committed.
+    /// Returns the transactions that are logged, or being logged, but not yet committed.
+    ///
+    /// When the member starts serving, these may include requests that it forwarded earlier, which
+    /// must not be forwarded again. An observer can rely on this only with a `zk-zab` leader:
+    /// Apache ZooKeeper does not wait for the observer's earlier requests to commit before syncing
+    /// it.
     pub fn uncommitted(&self) -> impl Iterator<Item = &Txn> {
         self.core.history.after(self.core.last_applied)
     }
 
-    /// The number of the next transaction; `None` if this member does not lead, or the epoch has no more numbers, which ends it soon.
+    /// Returns the zxid for the next proposal.
+    ///
+    /// Returns `None` if this member is not the leader, or if the epoch's zxid counter is
+    /// exhausted, in which case the leader steps down shortly.
     #[must_use]
     pub fn next_zxid(&self) -> Option<Zxid> {
         match &self.phase {
@@ -431,7 +496,7 @@ impl Member {
         }
     }
 
-    /// Proposes a transaction with this number; false if it is not the [next one](Self::next_zxid).
+    /// Proposes a transaction. Returns `false` if its zxid is not [`next_zxid`](Self::next_zxid).
     pub fn propose(&mut self, txn: Txn) -> bool {
         if self.next_zxid() != Some(txn.zxid) {
             return false;
@@ -439,12 +504,14 @@ impl Member {
         if let Phase::Leading(leader) = &mut self.phase {
             leader.propose(&mut self.core, txn);
         }
-        // There is nothing to go on with before the disk or a learner has answered.
+        // No need to advance: nothing can commit until the disk or a learner acknowledges it.
         true
     }
 
-    /// The answer to [`ReadLog`](Output::ReadLog): transactions of the log, without a gap, that go on beyond the one that was asked for. `base_zxid` is
-    /// the one before them, and not behind that one.
+    /// Completes a [`ReadLog`](Output::ReadLog) with a chunk of the log.
+    ///
+    /// `txns` must be contiguous and extend past the requested zxid. `base_zxid` is the zxid
+    /// preceding `txns`, and must not be later than the requested zxid.
     pub fn on_log_read(
         &mut self,
         now: Duration,
@@ -458,7 +525,10 @@ impl Member {
         self.advance(now);
     }
 
-    /// The answer to [`ReadLog`](Output::ReadLog) if that part of the log is not there, or not whole, or if an image is shorter.
+    /// Completes a [`ReadLog`](Output::ReadLog) without data.
+    ///
+    /// Call this if the requested part of the log is missing or incomplete, or if a snapshot would
+    /// be smaller.
     pub fn on_log_unavailable(&mut self, now: Duration, conn_id: QuorumConnId) {
         if let Phase::Leading(leader) = &mut self.phase {
             leader.on_log_read(&mut self.core, conn_id, None);
@@ -466,11 +536,16 @@ impl Member {
         self.advance(now);
     }
 
-    /// The replica has another digest than the transaction that was [delivered](Output::Deliver) last. A learner gives up, and goes back to its leader
-    /// for an image; a leader gives up, and looks for the next one. False if it does not: it has an image of this epoch already, so that another one
-    /// would not help, or it has just begun to lead after such a doubt.
+    /// Reports that the replica does not match the last delivered transaction's digest.
+    ///
+    /// A learner disconnects and requests a snapshot from its leader. A leader steps down and
+    /// starts a new election.
+    ///
+    /// Returns whether the role ended. A learner keeps serving if it has already received a
+    /// snapshot in this epoch, since another would not help. A leader keeps serving if it stepped
+    /// down for the same reason within the last minute.
     pub fn on_digest_mismatch(&mut self, now: Duration) -> bool {
-        // Whatever this member does next, it does not go on with this replica if that can be helped.
+        // Replace the replica at the next opportunity, even if the current role continues.
         self.core.needs_snapshot = true;
         let result = match &self.phase {
             Phase::Learning(learner) => learner.on_digest_mismatch(&mut self.core),
@@ -482,7 +557,7 @@ impl Member {
         ends_role
     }
 
-    /// The time has come to which [`next_deadline`](Self::next_deadline) has pointed.
+    /// Handles timeouts. Call this when [`next_deadline`](Self::next_deadline) is reached.
     pub fn tick(&mut self, now: Duration) {
         self.election.tick(now);
         let result = match &mut self.phase {
@@ -496,7 +571,7 @@ impl Member {
         }
     }
 
-    /// When to call [`tick`](Self::tick), if nothing happens before.
+    /// Returns when [`tick`](Self::tick) must next be called, if any timeout is pending.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadline = match &self.phase {
@@ -531,7 +606,7 @@ impl Member {
         self.advance(now);
     }
 
-    /// Ends the part. What it was doing on disk goes on. Q6: with it goes all that was asked.
+    /// Ends the current role and drops its outstanding requests (Q6). Issued writes still complete.
     fn end_role(&mut self) {
         let was_serving = self.role() != Role::Looking;
         match std::mem::replace(&mut self.phase, Phase::Draining) {
@@ -545,14 +620,14 @@ impl Member {
         }
     }
 
-    /// Does what has become possible.
+    /// Performs all state transitions that are now possible.
     fn advance(&mut self, now: Duration) {
         let is_drained = matches!(self.phase, Phase::Draining) && self.core.disk.is_idle();
         if is_drained && let Some(leader) = self.core.resync_leader.take() {
-            // H10
+            // H10: reconnect to the same leader for a SNAP, without an election.
             self.phase = Phase::Learning(Learner::new(&mut self.core, now, leader));
         } else if is_drained {
-            // W5
+            // W5: vote only once all writes are durable, using the state on disk.
             let durable = self.core.disk.durable();
             self.phase = Phase::Looking;
             self.core.counters.elections += 1;
@@ -602,7 +677,7 @@ impl Member {
             return;
         }
         if std::mem::take(&mut self.core.needs_snapshot) {
-            // H11: nobody can give it an image now. What is on disk is its best.
+            // H11: a leader cannot receive a snapshot, so rebuild the tree from disk instead.
             self.core.rebuild();
         }
         self.phase = Phase::Leading(Leader::new(&self.core, now));

@@ -1,4 +1,4 @@
-//! `Output`: what a member wants to have done, in this order.
+//! The outputs of a member, and the other types it exchanges with its caller.
 
 use zk_proto::quorum::{ForwardedRequest, Notification, QuorumMessage, ServerId, TouchedSession};
 use zk_proto::{SessionId, Zxid};
@@ -6,82 +6,102 @@ use zk_proto::{SessionId, Zxid};
 use crate::disk::{Ticket, Write};
 use crate::history::Txn;
 
-/// A connection on the quorum port, by a number that is used once.
+/// The id of a quorum port connection. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QuorumConnId(pub u64);
 
 impl QuorumConnId {
-    /// No connection: the clients of the leader itself.
+    /// The pseudo-connection for requests from the leader's local clients.
     pub const LOCAL: Self = Self(0);
 }
 
-/// What a member does for others.
+/// A member's role, as seen by its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It looks for a leader, and serves nobody.
+    /// Electing or syncing with a leader, and not serving clients.
     Looking,
-    /// It leads this epoch: give it transactions with [`Member::propose`](super::Member::propose).
+    /// Leading this epoch and accepting [`Member::propose`](super::Member::propose) calls.
     Leading(u32),
-    /// It has the history of this epoch, and follows this leader.
+    /// Synced with this leader in this epoch, as a follower or an observer.
     Following(u32, ServerId),
 }
 
-/// What to do.
+/// An action or event that the caller must handle. Outputs must be processed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Tell this member, on the election port.
+    /// Send a notification to this peer on the election port.
     SendNotification(ServerId, Notification),
-    /// Connect to the quorum port of this member. [`Member::on_connect`](super::Member::on_connect) or [`Member::on_disconnect`](super::Member::on_disconnect)
-    /// says what came of it.
+    /// Connect to this peer's quorum port.
+    ///
+    /// Report the outcome with [`Member::on_connect`](super::Member::on_connect) or
+    /// [`Member::on_disconnect`](super::Member::on_disconnect).
     Connect(QuorumConnId, ServerId),
-    /// Send this.
+    /// Send a packet on this connection.
     Send(QuorumConnId, QuorumMessage),
-    /// Send an image of the replica behind the message that was sent last. It begins now, and may be made while transactions are applied, of which it
-    /// can have something: the learner applies them again. Nothing else is sent on this connection until
-    /// [`Member::on_snapshot_sent`](super::Member::on_snapshot_sent) says that all of it is on its way.
+    /// Stream a snapshot of the replica after the SNAP packet that was just sent.
+    ///
+    /// The snapshot starts now and may be fuzzy: it can include effects of transactions applied in
+    /// the meantime, which the learner replays. Nothing else is sent on this connection until the
+    /// caller reports completion with
+    /// [`Member::on_snapshot_sent`](super::Member::on_snapshot_sent).
     SendSnapshot(QuorumConnId),
-    /// A learner lacks what is not in memory any more: read the log from behind this transaction on, as much as is good at once.
-    /// [`Member::on_log_read`](super::Member::on_log_read) or [`Member::on_log_unavailable`](super::Member::on_log_unavailable) is the answer. It may wait until the
-    /// connection has taken what was sent before. If the last is true, the learner has got nothing yet, and `on_log_unavailable` gets it an image: that may
-    /// be shorter.
+    /// Read a chunk of the log after this zxid, for a learner too far behind to sync from memory.
+    ///
+    /// The caller chooses the chunk size, and may delay the read until the connection has drained.
+    /// Respond with [`Member::on_log_read`](super::Member::on_log_read) or
+    /// [`Member::on_log_unavailable`](super::Member::on_log_unavailable).
+    ///
+    /// The flag is `true` if the learner's sync has not started yet. In that case
+    /// `on_log_unavailable` switches to a snapshot, which may be smaller than the log.
     ReadLog(QuorumConnId, Zxid, bool),
-    /// End this connection, once everything is sent.
+    /// Close this connection after flushing it.
     Close(QuorumConnId),
-    /// Write this; [`Member::on_persisted`](super::Member::on_persisted) says that it is durable.
+    /// Perform this write, and call [`Member::on_persisted`](super::Member::on_persisted) once it
+    /// is durable.
     Write(Ticket, Write),
-    /// Apply this to the replica.
+    /// Apply this committed transaction to the replica.
     Deliver(Txn),
-    /// The replica is not what the log says, or has less: build it from the disk, once all is written so far. What comes behind this waits for it.
+    /// Rebuild the replica from disk, because it differs from the log or lags behind it.
+    ///
+    /// Wait for all earlier writes to complete first. Later outputs must wait for the rebuild.
     Rebuild,
-    /// The image that was read last is the replica from now on.
+    /// Replace the replica with the most recently received snapshot.
     InstallSnapshot,
-    /// What the member was doing is over, for this reason. That is for the log: if it had a role, [`Role`](Output::Role) says that it has none.
+    /// The reason the member abandoned its role or refused to join a peer, for logging.
+    ///
+    /// If the member stops serving as a result, a [`Role`](Output::Role) output follows.
     RoleEnded(&'static str),
-    /// The member's role.
+    /// The member's role has changed.
     Role(Role),
-    /// A leader's preparation is to make exactly one transaction of this request, and to [propose](super::Member::propose) it: also of one that is
-    /// refused. The transactions have the order of the requests.
+    /// Turn this request into a transaction and [propose](super::Member::propose) it (leader only).
+    ///
+    /// Every request must yield exactly one transaction, even if it is rejected, and transactions
+    /// must be proposed in request order.
     Prepare {
-        /// Whose client asks.
+        /// The connection on which the request arrived.
         from: QuorumConnId,
-        /// What is asked for.
+        /// The client's request.
         request: ForwardedRequest,
     },
-    /// The answer to [`Member::sync`](super::Member::sync): the replica has all that any client of any member had an answer to when it was asked.
+    /// The [`Member::sync`](super::Member::sync) call with this token has completed.
+    ///
+    /// The replica has every write that any member had acknowledged to a client before that call.
     Synced(u64),
-    /// A leader is asked whether a session lives that goes on at this connection. [`Member::reply_to_revalidation`](super::Member::reply_to_revalidation)
-    /// says so.
+    /// Check whether a session being resumed through this connection is valid (leader only).
+    ///
+    /// Respond with [`Member::reply_to_revalidation`](super::Member::reply_to_revalidation).
     Revalidate(QuorumConnId, TouchedSession),
-    /// The answer to [`Member::revalidate`](super::Member::revalidate): whether the session lives.
+    /// The result of [`Member::revalidate`](super::Member::revalidate): whether the session is
+    /// valid.
     Revalidated(SessionId, bool),
-    /// To a leader: clients of these sessions were heard from.
+    /// These sessions have had client activity (leader only).
     Touched(Vec<TouchedSession>),
 }
 
-/// Counts of a member's elections and of the syncs that it has served as a leader.
+/// Counts of a member's elections and of the learner syncs it has served as leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Transitions to LOOKING, including the one at start-up.
+    /// Transitions to LOOKING, including the one at startup.
     pub elections: u64,
     /// Learner syncs started with DIFF or TRUNC.
     pub diff_syncs: u64,
@@ -89,38 +109,46 @@ pub struct Counters {
     pub snap_syncs: u64,
 }
 
-/// Who follows a leader, in numbers.
+/// A leader's statistics about its learners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LearnerStats {
-    /// Connections of learners, also of those that take the history still.
+    /// The number of connected learners, including those still syncing.
     pub learners: usize,
-    /// Those that serve clients and have a vote.
+    /// The number of followers that are serving clients.
     pub synced_followers: usize,
-    /// Those that serve clients and have none.
+    /// The number of observers that are serving clients.
     pub synced_observers: usize,
-    /// How many transactions the slowest of those voters has not acknowledged.
+    /// The number of transactions that the slowest synced follower has not acknowledged.
     pub max_follower_lag: u64,
-    /// How many members have a vote, the leader included.
+    /// The number of voters in the ensemble, including the leader.
     pub voting_members: usize,
 }
 
-/// What a member finds on its disk when it starts. All of it is durable: the log has to be forced before, because a process that was killed may have
-/// left the end of it in memory, where it can be read and still be lost.
+/// The state that a member recovers from disk at startup.
+///
+/// All of it must be durable, so fsync the log first. A killed process can leave the tail of the
+/// log in the page cache, where it is readable but can still be lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveredState {
-    /// `acceptedEpoch`.
+    /// The value of the `acceptedEpoch` file.
     pub accepted_epoch: u32,
-    /// `currentEpoch`.
+    /// The value of the `currentEpoch` file.
     pub current_epoch: u32,
-    /// The transaction before `txns`.
+    /// The zxid preceding the first transaction in `txns`.
     pub base_zxid: Zxid,
-    /// The end of the log, as far back as it is whole and there is memory for it. The replica has all of it.
+    /// The contiguous tail of the log, as far back as memory allows, already applied to the
+    /// replica.
     pub txns: Vec<Txn>,
-    /// The disk has a snapshot that ends with this transaction, or an earlier one, and a log without a gap from there on. What is older can neither
-    /// be given to learners nor be gone back to.
+    /// The earliest zxid from which the log can be used to sync learners or be truncated.
+    ///
+    /// The disk must hold a snapshot that ends at or before this zxid, and a log without gaps from
+    /// there on.
     pub log_start: Zxid,
-    /// The replica is not what the log says that it was when the log was written.
+    /// Whether replaying the log produced a digest that differs from the logged one.
     pub has_digest_mismatch: bool,
-    /// There was nothing, and no operator has said that this is right; or [`Write::MayHaveLostLog`] has said so.
+    /// Whether the member may have lost transactions that it acknowledged.
+    ///
+    /// Set this if the disk was empty and no operator authorized a fresh start, or if the
+    /// [`Write::MayHaveLostLog`] marker is set.
     pub may_have_lost_log: bool,
 }

@@ -1,7 +1,8 @@
-//! `PendingLearners`: learners that connect to a member which does not know yet that it leads.
+//! Learners that connect before this member knows it has won the election.
 //!
-//! The members of an ensemble learn at slightly different times who has won. A learner of Apache ZooKeeper that is turned away looks for a leader
-//! again, and the one that it has found loses its quorum. So it is kept waiting for a moment, with what it says first.
+//! Members learn the election result at slightly different times. An Apache ZooKeeper learner whose
+//! connection is rejected returns to LOOKING, which can cost the new leader its quorum. Early
+//! connections are therefore held briefly, along with their first packet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use zk_proto::quorum::QuorumMessage;
 
 use super::output::QuorumConnId;
 
-/// As many as may wait: more than an ensemble has.
+/// The limit on held connections, chosen to exceed any realistic ensemble size.
 const MAX_PENDING_LEARNERS: usize = 100;
 
-/// Nobody who wins an election knows it so much later than the others.
+/// How long to hold a connection. The winner should know the election result by then.
 const PENDING_LEARNER_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ struct PendingLearner {
 }
 
 impl PendingLearners {
-    /// False if there is no place.
+    /// Holds the connection, or returns `false` if the limit has been reached.
     pub(super) fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) -> bool {
         let has_capacity = self.0.len() < MAX_PENDING_LEARNERS;
         if has_capacity {
@@ -46,7 +47,7 @@ impl PendingLearners {
         self.0.remove(&conn_id);
     }
 
-    /// False if it says more than it may before it has an answer.
+    /// Buffers a learner's first packet. Drops the learner and returns `false` on a second one.
     pub(super) fn on_message(&mut self, conn_id: QuorumConnId, message: QuorumMessage) -> bool {
         match self.0.get_mut(&conn_id) {
             Some(PendingLearner { first_message, .. }) if first_message.is_none() => {
@@ -65,7 +66,6 @@ impl PendingLearners {
         self.0.values().map(|pending| pending.deadline).min()
     }
 
-    /// Those that have waited for too long.
     pub(super) fn take_expired(&mut self, now: Duration) -> Vec<QuorumConnId> {
         let expired = self.0.iter().filter(|(_, pending)| pending.deadline <= now);
         let expired: Vec<_> = expired.map(|(conn_id, _)| *conn_id).collect();
@@ -75,7 +75,7 @@ impl PendingLearners {
         expired
     }
 
-    /// All that wait, in their order, and what they have said.
+    /// Removes all held connections and returns them, oldest first, with their buffered packets.
     pub(super) fn take_all(&mut self) -> Vec<(QuorumConnId, Option<QuorumMessage>)> {
         let all = std::mem::take(&mut self.0).into_iter();
         all.map(|(conn_id, pending)| (conn_id, pending.first_message))

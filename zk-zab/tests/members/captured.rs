@@ -1,6 +1,6 @@
-//! Conversations of Apache ZooKeeper 3.8.0 and 3.9.5, in which a member of ours takes one side.
+//! Replays of traffic captured from Apache ZooKeeper 3.8.0 and 3.9.5, with a `Member` on one side.
 //!
-//! The frames are those of `zk-proto`, in whose tests they are described.
+//! The frames come from `zk-proto`, whose tests describe them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,11 +19,11 @@ const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-quorum.js
 enum Frame {
     Leader(QuorumMessage),
     Learner(QuorumMessage),
-    /// The image behind a `SNAP`.
+    /// The snapshot that follows a SNAP packet.
     Snapshot,
 }
 
-/// By name; only those without passwords.
+/// Returns the captured conversations by name, except those that use SASL.
 fn conversations() -> BTreeMap<String, Vec<Frame>> {
     let mut conversations = BTreeMap::<_, Vec<_>>::new();
     for line in FRAMES.lines() {
@@ -60,7 +60,7 @@ fn conversations() -> BTreeMap<String, Vec<Frame>> {
     conversations
 }
 
-/// With which epochs and which last transaction the learner has come.
+/// Returns the accepted epoch, current epoch and last zxid that the captured learner reported.
 fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
     let (mut accepted, mut current, mut last) = (0, 0, Zxid(0));
     for frame in frames {
@@ -78,7 +78,8 @@ fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
     (accepted, current, last)
 }
 
-/// Each leader's words lead our learner to where theirs came, and it has said what theirs had to say.
+/// The learner must accept the leader's packets and send the same ACKEPOCH and epoch ACKs as the
+/// captured learner.
 #[test]
 fn learner_follows_captured_apache_leaders() {
     for (name, conversation) in conversations() {
@@ -99,14 +100,14 @@ fn learner_follows_captured_apache_leaders() {
                         .on_snapshot_received(harness.now, harness.conn_id);
                     harness.drain_outputs()
                 }
-                // These begin another list of members.
+                // These packets activate a new configuration, which is not supported.
                 Frame::Leader(
                     QuorumMessage::CommitAndActivate(..) | QuorumMessage::InformAndActivate(..),
                 ) => break,
                 Frame::Leader(message) => {
                     match message {
                         QuorumMessage::Trunc(zxid) | QuorumMessage::Snap(zxid) => last = *zxid,
-                        // Parts of the long ones were left out.
+                        // Long captures are abridged, so stop at the first gap.
                         QuorumMessage::Proposal(zxid, _) | QuorumMessage::Inform(zxid, _)
                             if zxid.epoch() == last.epoch() && zxid.0 != last.0 + 1 =>
                         {
@@ -118,12 +119,14 @@ fn learner_follows_captured_apache_leaders() {
                             proposed.push_back(last);
                         }
                         QuorumMessage::Inform(zxid, _) => last = *zxid,
-                        // Theirs has asked for it.
+                        // The captured learner requested this sync, so request one here too.
                         QuorumMessage::Sync => drop(harness.member.sync(harness.now, 0)),
                         _ => {}
                     }
                     let message = match message {
-                        // Some of these ensembles have dynamic reconfiguration switched on. Ours keeps out of such (E16); all else is the same there.
+                        // Some captured ensembles have dynamic reconfiguration enabled, and a
+                        // member refuses to join those (E16). The protocol is otherwise the same,
+                        // so reset the config version.
                         QuorumMessage::NewLeader(epoch, _) => {
                             QuorumMessage::NewLeader(*epoch, "version=0".into())
                         }
@@ -133,7 +136,7 @@ fn learner_follows_captured_apache_leaders() {
                 }
             };
             assert!(
-                !outputs_of_frame.contains(&"hangs up".to_owned()),
+                !outputs_of_frame.contains(&"closes connection".to_owned()),
                 "{name}: {frame:?}"
             );
             outputs.extend(outputs_of_frame);
@@ -145,7 +148,7 @@ fn learner_follows_captured_apache_leaders() {
             );
             continue;
         }
-        // What theirs said of its history, and that it has the new one.
+        // Compare the ACKEPOCH and the ACKs of the new epoch.
         let expected = conversation.iter().filter_map(|frame| match frame {
             Frame::Learner(message @ QuorumMessage::AckEpoch(..)) => Some(message),
             Frame::Learner(message @ QuorumMessage::Ack(zxid)) if zxid.counter() == 0 => {
@@ -162,7 +165,7 @@ fn learner_follows_captured_apache_leaders() {
     }
 }
 
-/// Where an epoch begins, our leader says the same as theirs.
+/// At the start of an epoch, the leader must send the same packets as the captured leader.
 #[test]
 fn leader_sends_same_packets_as_captured_apache_leaders() {
     let conversations = conversations();

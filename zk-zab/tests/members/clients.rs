@@ -1,6 +1,7 @@
-//! Clients of the servers: what they have asked for, and that they get the right answers in the right order.
+//! Simulated clients, which check that their requests get the right replies in the right order.
 //!
-//! A server finds the request that a transaction answers at the head of one queue, as Apache ZooKeeper's learners do.
+//! Like an Apache ZooKeeper learner, a simulated server expects each transaction to match the
+//! request at the head of a single queue.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,31 +14,32 @@ use zk_zab::{Member, QuorumConnId, Role, Txn};
 
 use crate::world::World;
 
-/// What one server owes its clients, since it serves.
+/// The outstanding client requests of one server in its current role.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Writes and syncs, in their order.
+    /// Pending writes and syncs, in submission order.
     pending: VecDeque<PendingRequest>,
-    /// Sessions that want to go on here.
+    /// Sessions that are moving to this server and await revalidation.
     revalidating: VecDeque<SessionId>,
-    /// Requests for the preparation of a leader.
+    /// Requests that this server, as leader, has yet to turn into proposals.
     pub(crate) to_prepare: VecDeque<(QuorumConnId, ForwardedRequest)>,
-    /// These tests have asked for everything, and wait for the answers.
+    /// Whether the final liveness check has submitted its requests in this role.
     pub(crate) is_probed: bool,
-    /// Writes of earlier roles that have not come yet, and those that never may.
+    /// Writes from earlier roles that may still be delivered.
     in_doubt: BTreeSet<Xid>,
+    /// Writes that must never be delivered, because the server considers them lost.
     pub(crate) lost: BTreeSet<Xid>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum PendingRequest {
     Write(Xid),
-    /// With how many transactions the replica must have then.
+    /// A sync's token, and the minimum number of transactions in the replica when it completes.
     Sync(u64, usize),
 }
 
 impl Clients {
-    /// With a new role nobody answers what was asked before. Writes may come all the same.
+    /// Drops all pending requests after a role change. Forwarded writes may still be delivered.
     pub(crate) fn reset(&mut self) {
         let old = std::mem::take(self);
         self.in_doubt = old.in_doubt;
@@ -58,7 +60,7 @@ impl Clients {
     }
 }
 
-/// A transaction as a preparation would make it.
+/// Builds a minimal transaction that consists of a header only.
 pub(crate) fn txn(zxid: Zxid, session: SessionId, cxid: Xid) -> Txn {
     let header = TxnHeader {
         client_id: session,
@@ -73,7 +75,7 @@ pub(crate) fn txn(zxid: Zxid, session: SessionId, cxid: Xid) -> Txn {
     Txn { zxid, bytes }
 }
 
-/// Every second session is over.
+/// Treats sessions with odd ids as expired.
 fn is_session_alive(session: SessionId) -> bool {
     session.0 % 2 == 0
 }
@@ -83,7 +85,10 @@ impl World {
         SessionId(index as i64 + 1)
     }
 
-    /// A member begins to serve. Whatever it has forwarded before has come, or is under way, or never will.
+    /// Marks in-doubt writes as lost unless they are among the member's uncommitted proposals.
+    ///
+    /// Q7: when a member starts serving, each write that it forwarded earlier has been delivered,
+    /// is in its log, or will never commit.
     pub(crate) fn mark_lost_writes(&mut self, index: usize) {
         let server = &mut self.servers[index];
         let uncommitted = server.member.as_ref().unwrap().uncommitted();
@@ -95,7 +100,7 @@ impl World {
         clients.lost.extend(lost);
     }
 
-    /// A client of this server writes.
+    /// Submits a client write on this server.
     pub(crate) fn submit_write(&mut self, index: usize) {
         self.requests += 1;
         let request = ForwardedRequest {
@@ -106,7 +111,7 @@ impl World {
             authinfo: None,
         };
         let cxid = request.cxid;
-        // Before it is sent: the answer may come at once.
+        // Record the write before forwarding it, because it may complete immediately.
         let entry = PendingRequest::Write(cxid);
         self.servers[index].clients.pending.push_back(entry);
         let member = self.servers[index].member.as_mut();
@@ -119,7 +124,7 @@ impl World {
     pub(crate) fn submit_sync(&mut self, index: usize) {
         self.requests += 1;
         let token = self.requests as u64;
-        // Whatever a replica has, a client may have seen.
+        // A client may have seen any transaction that any replica has applied.
         let entry = PendingRequest::Sync(token, self.committed.len());
         let now = self.now;
         self.servers[index].clients.pending.push_back(entry);
@@ -143,16 +148,16 @@ impl World {
         self.drain_outputs(index);
     }
 
-    /// A leader's preparation does its work.
+    /// Turns a leader's queued requests into proposals.
     pub(crate) fn prepare(&mut self, index: usize) {
-        // Without a number they wait for the end of the role, which makes them void.
+        // If no zxid is available, the requests stay queued until the role change discards them.
         while let Some(zxid) = self.servers[index]
             .member
             .as_ref()
             .and_then(Member::next_zxid)
             && let Some((from, request)) = self.servers[index].clients.to_prepare.pop_front()
         {
-            // Whoever asked on a connection that is gone asks again.
+            // Skip requests from closed connections, because the learner forwards them again.
             let member = self.servers[index].member.as_ref().unwrap();
             if member.is_connected(from) {
                 self.propose(index, txn(zxid, request.session, request.cxid));
@@ -160,7 +165,7 @@ impl World {
         }
     }
 
-    /// The replica of this server has got a transaction.
+    /// Matches a delivered transaction against this server's pending writes.
     pub(crate) fn on_write_delivered(&mut self, index: usize, txn: &Txn) {
         let (header, ..) = header(txn);
         if header.client_id != Self::session(index) {
@@ -170,22 +175,23 @@ impl World {
         clients.in_doubt.remove(&header.cxid);
         assert!(
             !clients.lost.contains(&header.cxid),
-            "{}: {:?} was lost, and may have been forwarded again",
+            "server {}: {:?} was delivered after it was considered lost, so it may be applied \
+             twice",
             index + 1,
             header.cxid
         );
         let is_leader = matches!(self.role(index), Role::Leading(_));
         let delivered = PendingRequest::Write(header.cxid);
         let pending = &mut self.servers[index].clients.pending;
-        // What was asked for in an earlier role may still come.
+        // A write from an earlier role is no longer in the queue.
         let Some(position) = pending.iter().position(|entry| *entry == delivered) else {
             return;
         };
         let mut before = pending.iter().take(position);
-        // A leader's own transactions do not wait for its syncs.
+        // A leader's own writes may overtake its syncs.
         assert!(
             before.all(|before| is_leader && matches!(before, PendingRequest::Sync(..))),
-            "{} cannot find the request of {delivered:?} in {pending:?}",
+            "server {}: {delivered:?} was delivered out of order; pending: {pending:?}",
             index + 1
         );
         pending.remove(position);
@@ -195,14 +201,17 @@ impl World {
         let applied = self.servers[index].replica.len();
         let head = self.servers[index].clients.pending.pop_front();
         let Some(PendingRequest::Sync(expected, required)) = head else {
-            panic!("{}: a sync is answered before {head:?}", index + 1);
+            panic!(
+                "server {}: a sync completed, but the oldest pending request is {head:?}",
+                index + 1
+            );
         };
-        assert_eq!(token, expected, "{}", index + 1);
+        assert_eq!(token, expected, "server {}", index + 1);
         let clients = &mut self.servers[index].clients;
         clients.lost.append(&mut clients.in_doubt);
         assert!(
             applied >= required,
-            "{}: {applied} of {required} after a sync",
+            "server {}: only {applied} of {required} transactions applied after a sync",
             index + 1
         );
     }
@@ -214,8 +223,8 @@ impl World {
 
     pub(crate) fn on_revalidated(&mut self, index: usize, session: SessionId, is_alive: bool) {
         let expected = self.servers[index].clients.revalidating.pop_front();
-        assert_eq!(Some(session), expected, "{}", index + 1);
-        assert_eq!(is_alive, is_session_alive(session), "{}", index + 1);
+        assert_eq!(Some(session), expected, "server {}", index + 1);
+        assert_eq!(is_alive, is_session_alive(session), "server {}", index + 1);
     }
 
     pub(crate) fn on_touched(&mut self, index: usize, touched: &[TouchedSession]) {

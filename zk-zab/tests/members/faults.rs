@@ -1,7 +1,8 @@
-//! Everything that can happen, in any order, from one seed.
+//! Seeded fault injection with random interleavings.
 //!
-//! What must hold is checked at each transaction that a replica gets, and at each answer that a client gets: all replicas have the same sequence,
-//! and what one has got is never taken back. At the end the faults stop, and all members must serve soon.
+//! Safety is checked on every delivery and every client reply: all replicas apply the same
+//! sequence, and a delivered transaction is never rolled back. Once the faults stop, every member
+//! must serve clients again soon.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use zk_zab::Role;
 use crate::world::{Payload, Server, World};
 
 impl World {
-    /// One of all things that can happen.
+    /// Performs one random action. `fault_rate` is the chance, out of 20, that a chosen fault
+    /// occurs.
     fn step(&mut self, fault_rate: u8) {
         let count = self.servers.len();
         let (a, b) = (self.rng.usize(..count), self.rng.usize(..count));
@@ -20,7 +22,7 @@ impl World {
             1..=3 if self.servers[a].member.is_none() => self.start(a),
             4 => self.set_partitioned(a, b, true),
             5 if self.rng.u8(..4) == 0 => {
-                // The replica is not what it should be.
+                // Report a corrupted replica.
                 self.with_member(a, |member, now| {
                     member.on_digest_mismatch(now);
                 });
@@ -46,7 +48,7 @@ impl World {
                 let Some(pipe) = self.rng.choice(pipes) else {
                     return;
                 };
-                // Nobody learns soon that a connection is broken.
+                // Delay the detection of a broken connection.
                 let is_closed = matches!(self.pipes[&pipe].queue.front(), Some(Payload::Eof));
                 if !is_closed || self.rng.u8(..10) == 0 {
                     let max_count = self.rng.usize(1..6);
@@ -58,9 +60,9 @@ impl World {
         }
     }
 
-    /// Without faults all have the same soon, and can write.
+    /// Stops all faults, and asserts that every server catches up and serves requests in time.
     fn heal(&mut self) {
-        self.record("the faults stop".to_owned());
+        self.record("faults stop".to_owned());
         for a in 0..self.servers.len() {
             for b in 0..a {
                 self.set_partitioned(a, b, false);
@@ -96,20 +98,23 @@ impl World {
             if self.now >= deadline {
                 for server in &self.servers {
                     let count = server.replica.len();
-                    println!("{}: {count} of {total}, {:?}", server.id.0, server.clients);
+                    println!(
+                        "server {}: {count} of {total} transactions, {:?}",
+                        server.id.0, server.clients
+                    );
                 }
-                panic!("not all clients are served in time");
+                panic!("servers did not recover in time after the faults stopped");
             }
         }
     }
 }
 
-/// Runs a world; prints what happened if something is wrong.
+/// Runs one simulation, and prints the trace and the seed if it fails.
 fn run_seed(seed: u64) -> World {
     let mut world = World::new(seed);
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let steps = world.rng.usize(..4000);
-        // Much happens only where there is some peace.
+        // Vary the fault rate, because some states are only reachable after a quiet period.
         let fault_rate = world.rng.choice([1, 4, 20]).unwrap();
         for _ in 0..steps {
             world.step(fault_rate);
@@ -129,11 +134,12 @@ fn env_u64(variable: &str) -> Option<u64> {
     Some(
         value
             .parse()
-            .unwrap_or_else(|_| panic!("{variable}={value} is no number")),
+            .unwrap_or_else(|_| panic!("{variable}={value} is not a number")),
     )
 }
 
-/// The same seeds each time. `ZAB_SEED` is another first one, `ZAB_RUNS` says how many follow.
+/// The seeds are fixed by default. `ZAB_SEED` sets the first seed, and `ZAB_RUNS` the number of
+/// runs.
 #[test]
 fn replicas_stay_consistent_under_random_faults() {
     let first_seed = env_u64("ZAB_SEED");

@@ -1,4 +1,4 @@
-//! `Harness`: one member of three, for which a test plays all others.
+//! A harness that runs one member of a three-member ensemble while the test plays its peers.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) fn proposal(epoch: u32, counter: u32) -> QuorumMessage {
     QuorumMessage::Proposal(txn.zxid, txn.bytes)
 }
 
-/// The log has these transactions of epoch 1, and the member has taken part in it.
+/// Returns the state of a member in epoch 1 whose log holds these transactions of that epoch.
 pub(crate) fn recovered(counters: impl IntoIterator<Item = u32>) -> RecoveredState {
     RecoveredState {
         accepted_epoch: 1,
@@ -44,18 +44,18 @@ pub(crate) fn recovered(counters: impl IntoIterator<Item = u32>) -> RecoveredSta
 pub(crate) struct Harness {
     pub(crate) member: Member,
     pub(crate) now: Duration,
-    /// The connection that the test speaks on, if it does not name another.
+    /// The connection that `recv` uses.
     pub(crate) conn_id: QuorumConnId,
-    /// What the disk has not answered.
+    /// Writes that a slow disk has not completed yet.
     pending_writes: Vec<Ticket>,
     pub(crate) disk_is_slow: bool,
     pub(crate) snapshots_are_slow: bool,
-    /// Of the last election.
+    /// The round of the last election.
     round: i64,
 }
 
 impl Harness {
-    /// Member 2, which has no leader yet.
+    /// Starts member 2 in the LOOKING state.
     pub(crate) fn looking(state: RecoveredState) -> Self {
         let config = QuorumConfig::majority([1, 2, 3].map(ServerId));
         let member = Member::start(
@@ -77,14 +77,15 @@ impl Harness {
         }
     }
 
-    /// The others want this leader, and so does the member. A follower has a connection then.
+    /// Elects `leader` with the votes of both peers. If the member follows, it also connects to the
+    /// leader.
     pub(crate) fn elect(&mut self, leader: i64) -> Vec<String> {
         let vote = Vote {
             leader: ServerId(leader),
             zxid: zxid(9, 0),
             peer_epoch: 9,
         };
-        // Later than the member's.
+        // Use a round later than the member's.
         self.round += 10;
         for from in [1, 3] {
             let notification = Notification {
@@ -111,14 +112,14 @@ impl Harness {
         harness
     }
 
-    /// Time passes.
+    /// Advances the clock and returns the resulting outputs.
     pub(crate) fn advance_ms(&mut self, millis: u64) -> Vec<String> {
         self.now += Duration::from_millis(millis);
         self.member.tick(self.now);
         self.drain_outputs()
     }
 
-    /// The other side of the connection says something.
+    /// Delivers a message on the default connection and returns the resulting outputs.
     pub(crate) fn recv(&mut self, message: QuorumMessage) -> Vec<String> {
         self.recv_on(self.conn_id, message)
     }
@@ -128,7 +129,7 @@ impl Harness {
         self.drain_outputs()
     }
 
-    /// A learner connects, and says who it is.
+    /// Connects a learner that sends FOLLOWERINFO, and returns the connection and the outputs.
     pub(crate) fn connect_learner(
         &mut self,
         sid: i64,
@@ -147,7 +148,9 @@ impl Harness {
         (conn_id, self.recv_on(conn_id, message))
     }
 
-    /// What the member does now, without its reasons. The disk answers at once, if it is not slow.
+    /// Executes the member's pending outputs and returns them as trace lines, omitting `RoleEnded`.
+    ///
+    /// Writes complete immediately unless `disk_is_slow` is set.
     pub(crate) fn drain_outputs(&mut self) -> Vec<String> {
         let mut outputs = Vec::new();
         while let Some(output) = self.member.poll_output() {
@@ -170,7 +173,7 @@ impl Harness {
         outputs
     }
 
-    /// The disk has done all, with one force.
+    /// Completes all pending writes with a single fsync.
     pub(crate) fn complete_writes(&mut self) -> Vec<String> {
         if let Some(last) = std::mem::take(&mut self.pending_writes).pop() {
             self.member.on_persisted(self.now, last);

@@ -1,4 +1,4 @@
-//! A peer may say anything.
+//! Property test that feeds a member arbitrary peer messages.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use zk_zab::{Member, Output, QuorumConfig, RecoveredState, Txn};
 
 use crate::world::TIMEOUTS;
 
-/// Numbers at which something could go wrong, and others.
+/// Generates boundary values and small values for zxids, server ids and rounds.
 fn edge_value() -> impl Strategy<Value = i64> {
     let zxid = |(epoch, counter)| Zxid::new(epoch, counter).0;
     prop_oneof![
@@ -77,9 +77,9 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A peer may say anything, as leader, as learner, and in elections.
+    /// Covers both roles as well as election notifications.
     #[test]
-    fn no_message_ends_a_member(
+    fn arbitrary_peer_messages_never_panic(
         leads: bool,
         with_requests: bool,
         first_in_memory in 1_u32..4,
@@ -99,7 +99,7 @@ proptest! {
             let notification = Notification { state: states[state], vote, round, config: None };
             member.on_notification(now, ServerId(2), &notification);
         }
-        // The peer wants this member to lead, or to follow.
+        // The peer votes for this member or for itself.
         let leader = if leads { 1 } else { 2 };
         let zxid = Zxid::new(1, if leads { 3 } else { 9 });
         let vote = Vote { leader: ServerId(leader), zxid, peer_epoch: 1 };
@@ -110,7 +110,7 @@ proptest! {
         now += Duration::from_millis(200);
         member.tick(now);
         let mut conn_id = None;
-        // First it does as it should, so that it comes further.
+        // Start with part of a valid handshake, so that the arbitrary messages reach later states.
         let (before, epoch) = (Zxid::new(epoch - 1, 0), Zxid::new(epoch, 0));
         let (info, last) = (LearnerInfo { id: ServerId(2), ..LearnerInfo::default() }, Zxid::new(1, 3));
         let handshake = if leads {

@@ -1,32 +1,32 @@
-//! What a leader does, rule by rule. It is member 2, and the test is its learners.
+//! Tests of the leader's protocol rules. The leader is member 2, and the test plays its learners.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use zk_proto::quorum::{ForwardedRequest, LearnerInfo, QuorumMessage as Says, ServerId};
+use zk_proto::quorum::{ForwardedRequest, LearnerInfo, QuorumMessage, ServerId};
 use zk_proto::{OpCode, SessionId, Xid};
 use zk_zab::{QuorumConnId, RecoveredState, Role};
 
 use crate::harness::{Harness, TIMEOUTS, recovered, txn, zxid};
 
-/// It leads epoch 2 with the transactions 1:1 to 1:3. Its one learner is member 1.
+/// Returns a leader of epoch 2 with transactions 1:1 to 1:3, and member 1 as its only learner.
 fn leader() -> Harness {
     leader_with(recovered(1..4))
 }
 
 fn leader_with(state: RecoveredState) -> Harness {
-    let last = state.txns.last().expect("there is a history").zxid;
+    let last = state.txns.last().expect("the history is not empty").zxid;
     let mut harness = Harness::leader(state);
     let (conn_id, outputs) = harness.connect_learner(1, 1, b"");
     assert_eq!(outputs, ["writes acceptedEpoch 2", "LEADERINFO 2:0"]);
     harness.conn_id = conn_id;
-    harness.recv(Says::AckEpoch(last, Some(1)));
-    harness.recv(Says::Ack(zxid(2, 0)));
+    harness.recv(QuorumMessage::AckEpoch(last, Some(1)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(harness.member.role(), Role::Leading(2));
     harness
 }
 
-/// A learner comes that has this.
+/// Connects a zk-zab learner that reports this last zxid and current epoch in ACKEPOCH.
 fn join(
     harness: &mut Harness,
     sid: i64,
@@ -34,7 +34,7 @@ fn join(
     epoch: Option<i32>,
 ) -> (QuorumConnId, Vec<String>) {
     let (conn_id, _) = harness.connect_learner(sid, 1, b"zk-zab 1");
-    let message = Says::AckEpoch(zxid(last.0, last.1), epoch);
+    let message = QuorumMessage::AckEpoch(zxid(last.0, last.1), epoch);
     (conn_id, harness.recv_on(conn_id, message))
 }
 
@@ -61,21 +61,22 @@ fn p2_repeated_ackepoch_does_not_count_toward_quorum() {
     let (other, _) = harness.connect_learner(3, 1, b"");
     assert!(
         harness
-            .recv_on(one, Says::AckEpoch(zxid(1, 3), None))
+            .recv_on(one, QuorumMessage::AckEpoch(zxid(1, 3), None))
             .is_empty()
     );
-    let outputs = harness.recv_on(other, Says::AckEpoch(zxid(1, 3), Some(1)));
+    let outputs = harness.recv_on(other, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
     assert_eq!(outputs[0], "writes currentEpoch 2");
 }
 
-/// Else all would wait for `initLimit`: whoever has accepted the epoch already can only accept a later one.
+/// Otherwise the ensemble would wait for `initLimit`, because a learner that has already accepted
+/// this epoch can only count toward a later one.
 #[test]
 fn p2_leader_steps_down_when_ackepoch_quorum_is_impossible() {
     let run = |other_replies: bool| {
         let mut harness = Harness::leader(recovered(1..4));
         let (one, _) = harness.connect_learner(1, 1, b"");
         let (other, _) = harness.connect_learner(3, 1, b"");
-        let repeated_ack = Says::AckEpoch(zxid(1, 3), None);
+        let repeated_ack = QuorumMessage::AckEpoch(zxid(1, 3), None);
         assert!(harness.recv_on(one, repeated_ack.clone()).is_empty());
         if other_replies {
             return harness.recv_on(other, repeated_ack);
@@ -83,8 +84,8 @@ fn p2_leader_steps_down_when_ackepoch_quorum_is_impossible() {
         harness.member.on_disconnect(harness.now, other);
         harness.drain_outputs()
     };
-    assert_eq!(run(true), ["hangs up", "hangs up"]);
-    assert_eq!(run(false), ["hangs up"]);
+    assert_eq!(run(true), ["closes connection", "closes connection"]);
+    assert_eq!(run(false), ["closes connection"]);
 }
 
 #[test]
@@ -92,8 +93,8 @@ fn p3_learner_with_newer_history_is_rejected() {
     for (last, epoch) in [(zxid(1, 4), 1), (zxid(1, 1), 2)] {
         let mut harness = Harness::leader(recovered(1..4));
         let (conn_id, _) = harness.connect_learner(1, 1, b"");
-        let outputs = harness.recv_on(conn_id, Says::AckEpoch(last, Some(epoch)));
-        assert_eq!(outputs, ["hangs up"]);
+        let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(last, Some(epoch)));
+        assert_eq!(outputs, ["closes connection"]);
     }
 }
 
@@ -108,8 +109,8 @@ fn p4_learner_with_newer_config_is_rejected() {
         config_version: Some(1),
         extension: Bytes::new(),
     };
-    let outputs = harness.recv_on(conn_id, Says::FollowerInfo(zxid(1, 0), info));
-    assert_eq!(outputs, ["hangs up"]);
+    let outputs = harness.recv_on(conn_id, QuorumMessage::FollowerInfo(zxid(1, 0), info));
+    assert_eq!(outputs, ["closes connection"]);
 }
 
 #[test]
@@ -120,12 +121,16 @@ fn p5_b4_observer_is_served_but_not_counted() {
     let (observer, outputs) = join(&mut harness, 7, (1, 3), Some(1));
     assert_eq!(outputs, ["DIFF 1:3", "NEWLEADER 2:0"]);
     assert_eq!(
-        harness.recv_on(observer, Says::Ack(zxid(2, 0))),
+        harness.recv_on(observer, QuorumMessage::Ack(zxid(2, 0))),
         ["UPTODATE"]
     );
-    assert_eq!(propose(&mut harness, 1), ["PROPOSAL 2:1", "writes 2:1"]);
-    assert!(harness.recv_on(observer, Says::Ack(zxid(2, 1))).is_empty());
-    let outputs = harness.recv(Says::Ack(zxid(2, 1)));
+    assert_eq!(propose(&mut harness, 1), ["PROPOSAL 2:1", "logs 2:1"]);
+    assert!(
+        harness
+            .recv_on(observer, QuorumMessage::Ack(zxid(2, 1)))
+            .is_empty()
+    );
+    let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(outputs, ["applies 2:1", "COMMIT 2:1", "INFORM 2:1"]);
 }
 
@@ -133,7 +138,10 @@ fn p5_b4_observer_is_served_but_not_counted() {
 fn p6_leader_steps_down_when_learner_accepted_later_epoch() {
     let mut harness = leader();
     let (_, outputs) = harness.connect_learner(3, 5, b"");
-    assert_eq!(outputs, ["hangs up", "hangs up", "looks for a leader"]);
+    assert_eq!(
+        outputs,
+        ["closes connection", "closes connection", "enters LOOKING"]
+    );
 }
 
 #[test]
@@ -154,7 +162,7 @@ fn p10_leader_without_quorum_steps_down_after_init_limit() {
     assert!(harness.member.next_deadline() > Some(harness.now));
     harness.advance_ms(1);
     assert_eq!(harness.member.next_zxid(), None);
-    // It looks again, and does not propose an epoch.
+    // The member is LOOKING again, so it does not propose an epoch.
     assert!(harness.connect_learner(1, 1, b"").1.is_empty());
 }
 
@@ -164,15 +172,19 @@ fn p10_early_learner_waits_for_election_result() {
         (2, &["writes acceptedEpoch 2", "LEADERINFO 2:0"][..]),
         (
             3,
-            &["hangs up", "dials 3", "FOLLOWERINFO 1:0 I am 2 zk-zab 1"],
+            &[
+                "closes connection",
+                "connects to 3",
+                "FOLLOWERINFO 1:0 sid=2 zk-zab 1",
+            ],
         ),
     ] {
         let mut harness = Harness::looking(recovered(1..4));
         assert!(harness.connect_learner(1, 1, b"").1.is_empty());
         let (premature, _) = harness.connect_learner(1, 1, b"");
         assert_eq!(
-            harness.recv_on(premature, Says::Ack(zxid(1, 1))),
-            ["hangs up"]
+            harness.recv_on(premature, QuorumMessage::Ack(zxid(1, 1))),
+            ["closes connection"]
         );
         assert_eq!(harness.elect(leader), expected);
     }
@@ -182,12 +194,12 @@ fn p10_early_learner_waits_for_election_result() {
 fn h1_h14_new_epoch_commits_entire_leader_log() {
     let mut harness = Harness::leader(recovered(1..4));
     harness.conn_id = harness.connect_learner(1, 1, b"").0;
-    let outputs = harness.recv(Says::AckEpoch(zxid(1, 2), Some(1)));
+    let outputs = harness.recv(QuorumMessage::AckEpoch(zxid(1, 2), Some(1)));
     let history = ["DIFF 1:3", "PROPOSAL 1:3", "COMMIT 1:3", "NEWLEADER 2:0"];
     assert_eq!(outputs[1..], history);
-    // Some acknowledge transactions first.
-    assert!(harness.recv(Says::Ack(zxid(1, 3))).is_empty());
-    let outputs = harness.recv(Says::Ack(zxid(2, 0)));
+    // Some learners acknowledge transactions before NEWLEADER.
+    assert!(harness.recv(QuorumMessage::Ack(zxid(1, 3))).is_empty());
+    let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(outputs, ["leads epoch 2", "UPTODATE"]);
 }
 
@@ -195,7 +207,7 @@ fn h1_h14_new_epoch_commits_entire_leader_log() {
 fn h2_h3_joining_learner_misses_no_proposal_or_commit() {
     let mut harness = leader();
     propose(&mut harness, 1);
-    harness.recv(Says::Ack(zxid(2, 1)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     propose(&mut harness, 2);
     let (conn_id, outputs) = join(&mut harness, 3, (1, 3), Some(1));
     let history = [
@@ -207,16 +219,20 @@ fn h2_h3_joining_learner_misses_no_proposal_or_commit() {
     ];
     assert_eq!(outputs, history);
     let outputs = propose(&mut harness, 3);
-    assert_eq!(outputs, ["PROPOSAL 2:3", "PROPOSAL 2:3", "writes 2:3"]);
-    let outputs = harness.recv(Says::Ack(zxid(2, 3)));
+    assert_eq!(outputs, ["PROPOSAL 2:3", "PROPOSAL 2:3", "logs 2:3"]);
+    let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 3)));
     let expected = ["applies 2:2", "applies 2:3", "COMMIT 2:2", "COMMIT 2:3"];
-    assert_eq!(outputs, expected, "the learner hears of them later");
-    let outputs = harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
-    // B9: it is one of ours.
+    assert_eq!(
+        outputs, expected,
+        "COMMITs for the joining learner must wait for UPTODATE"
+    );
+    let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    // B9: a zk-zab learner gets one cumulative COMMIT.
     assert_eq!(outputs, ["UPTODATE", "COMMIT 2:3"]);
 }
 
-/// It may have asked for one of them on its last connection, and is not told that it is proposed.
+/// The observer may have forwarded one of these requests on its previous connection, and observers
+/// do not receive proposals.
 #[test]
 fn h2_observer_sync_waits_for_earlier_proposals_to_commit() {
     let mut harness = leader();
@@ -224,7 +240,7 @@ fn h2_observer_sync_waits_for_earlier_proposals_to_commit() {
     let (_, outputs) = join(&mut harness, 7, (1, 3), Some(1));
     assert!(outputs.is_empty());
     propose(&mut harness, 2);
-    let outputs = harness.recv(Says::Ack(zxid(2, 1)));
+    let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     let history = ["DIFF 2:1", "PROPOSAL 2:1", "COMMIT 2:1", "NEWLEADER 2:0"];
     assert_eq!(
         outputs,
@@ -244,7 +260,7 @@ fn h6_history_on_disk_is_sent_in_chunks() {
         |counters: std::ops::Range<u32>| counters.map(|counter| txn(1, counter)).collect();
     let mut harness = leader_with(in_memory());
     let (conn_id, outputs) = join(&mut harness, 3, (1, 3), Some(1));
-    assert_eq!(outputs, ["reads its log behind 1:3, or its tree"]);
+    assert_eq!(outputs, ["reads log after 1:3 (may fall back to SNAP)"]);
     harness
         .member
         .on_log_read(harness.now, conn_id, zxid(1, 3), history(4..6));
@@ -256,13 +272,10 @@ fn h6_history_on_disk_is_sent_in_chunks() {
         "PROPOSAL 1:5",
         "COMMIT 1:5",
     ];
-    assert_eq!(
-        outputs,
-        [&chunk[..], &["reads its log behind 1:5"]].concat()
-    );
-    // Meanwhile there is something new, and the log goes further than it has to.
+    assert_eq!(outputs, [&chunk[..], &["reads log after 1:5"]].concat());
+    // A new transaction commits in the meantime, and the next chunk overlaps the in-memory history.
     propose(&mut harness, 1);
-    harness.recv(Says::Ack(zxid(2, 1)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     harness
         .member
         .on_log_read(harness.now, conn_id, zxid(1, 5), history(6..9));
@@ -273,7 +286,8 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     assert_eq!(proposed.collect::<Vec<_>>(), ["1:6", "1:7", "1:8", "2:1"]);
     assert_eq!(outputs.last().unwrap(), "NEWLEADER 2:0");
 
-    // Not there, with a gap, or without an end: an image, or the next time, if something was sent already.
+    // If the chunk starts too late, has a gap or is empty, the leader falls back to SNAP. If it has
+    // already started a DIFF, it disconnects and sends SNAP on the next connection.
     for (base_zxid, counters) in [(zxid(1, 4), 5..7), (zxid(1, 3), 5..7), (zxid(1, 3), 4..4)] {
         let mut harness = leader_with(in_memory());
         let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
@@ -282,7 +296,7 @@ fn h6_history_on_disk_is_sent_in_chunks() {
             .on_log_read(harness.now, conn_id, base_zxid, history(counters));
         assert_eq!(
             harness.drain_outputs(),
-            ["SNAP 2:0", "image", "NEWLEADER 2:0"]
+            ["SNAP 2:0", "snapshot data", "NEWLEADER 2:0"]
         );
     }
     let mut harness = leader_with(in_memory());
@@ -292,9 +306,9 @@ fn h6_history_on_disk_is_sent_in_chunks() {
         .on_log_read(harness.now, conn_id, zxid(1, 3), history(4..5));
     harness.drain_outputs();
     harness.member.on_log_unavailable(harness.now, conn_id);
-    assert_eq!(harness.drain_outputs(), ["hangs up"]);
+    assert_eq!(harness.drain_outputs(), ["closes connection"]);
     assert_eq!(join(&mut harness, 3, (1, 4), None).1[0], "SNAP 2:0");
-    // A piece from which a part of the log was purged meanwhile.
+    // Part of the log is purged between two chunks.
     let mut harness = leader_with(in_memory());
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
     let first_chunk = history(4..5);
@@ -306,8 +320,8 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     harness
         .member
         .on_log_read(harness.now, conn_id, zxid(0, 9), later);
-    assert_eq!(harness.drain_outputs(), ["hangs up"]);
-    // The log is not whole from there on.
+    assert_eq!(harness.drain_outputs(), ["closes connection"]);
+    // The learner's last zxid precedes the start of the log.
     let (_, outputs) = join(&mut harness, 3, (1, 1), Some(1));
     assert_eq!(outputs[0], "SNAP 2:0");
 }
@@ -321,14 +335,14 @@ fn h7_snap_zxid_is_later_than_history_it_replaces() {
     assert_eq!(
         outputs,
         [
-            "hangs up",
+            "closes connection",
             "SNAP 2:0",
-            "image",
+            "snapshot data",
             "PROPOSAL 2:1",
             "NEWLEADER 2:0"
         ][1..]
     );
-    harness.recv(Says::Ack(zxid(2, 1)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(join(&mut harness, 3, (0, 0), None).1[0], "SNAP 2:1");
 }
 
@@ -336,26 +350,29 @@ fn h7_snap_zxid_is_later_than_history_it_replaces() {
 fn h8_diverged_apache_learner_gets_trunc_then_snap() {
     let join_apache = |harness: &mut Harness, last| {
         let (conn_id, _) = harness.connect_learner(3, 1, b"");
-        let message = Says::AckEpoch(last, Some(1));
+        let message = QuorumMessage::AckEpoch(last, Some(1));
         (conn_id, harness.recv_on(conn_id, message))
     };
-    // It has 1:4, and a quorum stands without it.
+    // The learner has 1:4, which the leader lacks, and the leader has a quorum without it.
     let mut harness = leader();
     assert_eq!(
         join_apache(&mut harness, zxid(1, 4)).1,
-        ["TRUNC 1:3", "hangs up"]
+        ["TRUNC 1:3", "closes connection"]
     );
     let (conn_id, outputs) = join_apache(&mut harness, zxid(1, 3));
-    assert_eq!(outputs[0], "SNAP 2:0", "whatever it says");
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
+    assert_eq!(
+        outputs[0], "SNAP 2:0",
+        "SNAP must follow regardless of the reported zxid"
+    );
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(
         join_apache(&mut harness, zxid(1, 3)).1[0],
         "DIFF 1:3",
-        "nothing is owed"
+        "the resync is complete"
     );
-    // One of ours forgets at once.
+    // A zk-zab learner needs only the TRUNC.
     let (conn_id, _) = harness.connect_learner(3, 1, b"zk-zab 1");
-    let outputs = harness.recv_on(conn_id, Says::AckEpoch(zxid(1, 4), Some(1)));
+    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 4), Some(1)));
     assert_eq!(outputs, ["TRUNC 1:3", "NEWLEADER 2:0"]);
 }
 
@@ -363,20 +380,29 @@ fn h8_diverged_apache_learner_gets_trunc_then_snap() {
 fn h8_resync_is_deferred_while_learner_is_needed_for_quorum() {
     let mut harness = Harness::leader(recovered(1..4));
     harness.conn_id = harness.connect_learner(1, 1, b"").0;
-    // Its history is of an earlier epoch than the leader's would be, but longer.
-    harness.recv(Says::AckEpoch(zxid(1, 4), Some(0)));
-    harness.recv(Says::Ack(zxid(2, 0)));
+    // The learner's current epoch is older than the leader's, but its log is longer.
+    harness.recv(QuorumMessage::AckEpoch(zxid(1, 4), Some(0)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(harness.member.role(), Role::Leading(2));
-    assert!(!harness.advance_ms(300).contains(&"hangs up".to_owned()));
+    assert!(
+        !harness
+            .advance_ms(300)
+            .contains(&"closes connection".to_owned())
+    );
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
-    assert!(harness.advance_ms(300).contains(&"hangs up".to_owned()));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    assert!(
+        harness
+            .advance_ms(300)
+            .contains(&"closes connection".to_owned())
+    );
     let (conn_id, _) = harness.connect_learner(1, 2, b"");
-    let outputs = harness.recv_on(conn_id, Says::AckEpoch(zxid(1, 3), None));
-    assert_eq!(outputs, ["TRUNC 1:3", "hangs up"]);
+    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), None));
+    assert_eq!(outputs, ["TRUNC 1:3", "closes connection"]);
 }
 
-/// The same where nobody knows how much it would have to forget: an image does not change what is in its log.
+/// Here the point of divergence is unknown, so the learner first gets a SNAP. A snapshot does not
+/// remove the diverged transactions from its log, so it still needs the two-step resync.
 #[test]
 fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
     let mut state = recovered(1..4);
@@ -384,19 +410,23 @@ fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
     (state.current_epoch, state.accepted_epoch) = (3, 3);
     let mut harness = Harness::leader(state);
     harness.conn_id = harness.connect_learner(1, 1, b"").0;
-    let outputs = harness.recv(Says::AckEpoch(zxid(1, 5), Some(1)));
+    let outputs = harness.recv(QuorumMessage::AckEpoch(zxid(1, 5), Some(1)));
     assert_eq!(outputs[1], "SNAP 3:1");
-    harness.recv(Says::Ack(zxid(4, 0)));
+    harness.recv(QuorumMessage::Ack(zxid(4, 0)));
     let (conn_id, _) = join(&mut harness, 3, (3, 1), Some(3));
-    harness.recv_on(conn_id, Says::Ack(zxid(4, 0)));
-    assert!(harness.advance_ms(300).contains(&"hangs up".to_owned()));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(4, 0)));
+    assert!(
+        harness
+            .advance_ms(300)
+            .contains(&"closes connection".to_owned())
+    );
     for expected in [
-        &["TRUNC 1:3", "hangs up"][..],
-        &["SNAP 4:0", "image", "NEWLEADER 4:0"],
+        &["TRUNC 1:3", "closes connection"][..],
+        &["SNAP 4:0", "snapshot data", "NEWLEADER 4:0"],
     ] {
         let (conn_id, _) = harness.connect_learner(1, 4, b"");
         assert_eq!(
-            harness.recv_on(conn_id, Says::AckEpoch(zxid(3, 1), None)),
+            harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(3, 1), None)),
             expected
         );
     }
@@ -408,11 +438,15 @@ fn b7_learner_waiting_for_quorum_does_not_time_out() {
     let (voter, _) = harness.connect_learner(1, 1, b"zk-zab 1");
     let (observer, _) = harness.connect_learner(7, 1, b"zk-zab 1");
     for conn_id in [voter, observer] {
-        harness.recv_on(conn_id, Says::AckEpoch(zxid(1, 3), Some(1)));
+        harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
     }
-    assert!(harness.recv_on(observer, Says::Ack(zxid(2, 0))).is_empty());
+    assert!(
+        harness
+            .recv_on(observer, QuorumMessage::Ack(zxid(2, 0)))
+            .is_empty()
+    );
     harness.advance_ms(5000);
-    harness.recv_on(voter, Says::Ack(zxid(2, 0)));
+    harness.recv_on(voter, QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(harness.advance_ms(0), ["PING 1:3", "PING 1:3"]);
 }
 
@@ -422,25 +456,28 @@ fn b1_proposal_must_use_next_zxid() {
     assert_eq!(harness.member.next_zxid(), Some(zxid(2, 1)));
     assert!(!harness.member.propose(txn(2, 2)));
     assert!(!harness.member.propose(txn(3, 1)));
-    // The rest is in the transcripts: `the_counter_is_used_up`.
+    // `b1_counter_exhaustion_starts_new_epoch` in `transcripts.rs` covers the rest of this rule.
 }
 
 #[test]
 fn b2_b3_quorum_commits_regardless_of_ack_order() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
     harness.disk_is_slow = true;
     let outputs = propose(&mut harness, 1);
-    assert_eq!(outputs, ["PROPOSAL 2:1", "PROPOSAL 2:1", "writes 2:1"]);
+    assert_eq!(outputs, ["PROPOSAL 2:1", "PROPOSAL 2:1", "logs 2:1"]);
     propose(&mut harness, 2);
-    // Nobody has what is not proposed yet.
+    // An ACK must not count for transactions that have not been proposed yet.
     assert!(
-        harness.recv(Says::Ack(zxid(2, 9))).is_empty(),
-        "one of three"
+        harness.recv(QuorumMessage::Ack(zxid(2, 9))).is_empty(),
+        "one ACK is not a quorum"
     );
-    let outputs = harness.recv_on(conn_id, Says::Ack(zxid(2, 1)));
-    assert_eq!(outputs[0], "applies 2:1", "without the leader's own disk");
+    let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 1)));
+    assert_eq!(
+        outputs[0], "applies 2:1",
+        "two followers form a quorum without the leader's disk"
+    );
     assert_eq!(harness.complete_writes()[0], "applies 2:2");
     assert!(!propose(&mut harness, 3).contains(&"applies 2:3".to_owned()));
     assert!(harness.complete_writes().is_empty());
@@ -452,19 +489,26 @@ fn b6_b7_leader_pings_learners_and_steps_down_if_quorum_is_silent() {
     assert_eq!(harness.advance_ms(0), ["PING 1:3"]);
     assert!(harness.advance_ms(299).is_empty());
     assert_eq!(harness.advance_ms(1), ["PING 1:3"]);
-    // It is none of ours: zoo.cfg decides.
+    // This is an Apache learner, so `syncLimit` applies.
     let limit = TIMEOUTS.tick_time * TIMEOUTS.sync_limit;
     assert_eq!(
         harness.advance_ms(limit.as_millis() as u64 - 300),
         ["PING 1:3"]
     );
-    assert_eq!(harness.advance_ms(300), ["hangs up", "looks for a leader"]);
+    assert_eq!(
+        harness.advance_ms(300),
+        ["closes connection", "enters LOOKING"]
+    );
 
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
     harness.advance_ms(1200);
-    assert_eq!(harness.advance_ms(300)[0], "hangs up", "one of ours");
+    assert_eq!(
+        harness.advance_ms(300)[0],
+        "closes connection",
+        "a zk-zab learner must time out after 1.2 s"
+    );
     assert_eq!(harness.member.role(), Role::Leading(2));
 }
 
@@ -472,16 +516,19 @@ fn b6_b7_leader_pings_learners_and_steps_down_if_quorum_is_silent() {
 fn b8_follower_that_never_acks_is_disconnected() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
     harness.advance_ms(0);
     propose(&mut harness, 1);
-    harness.recv(Says::Ack(zxid(2, 1)));
+    harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     let mut elapsed_ms = 0;
-    // It answers pings, but its disk does nothing.
-    while !harness.advance_ms(300).contains(&"hangs up".to_owned()) {
+    // The follower replies to pings, but its disk is stuck.
+    while !harness
+        .advance_ms(300)
+        .contains(&"closes connection".to_owned())
+    {
         elapsed_ms += 300;
         for conn_id in [harness.conn_id, conn_id] {
-            harness.recv_on(conn_id, Says::Pong(zxid(2, 1), Vec::new()));
+            harness.recv_on(conn_id, QuorumMessage::Pong(zxid(2, 1), Vec::new()));
         }
     }
     let limit = (TIMEOUTS.tick_time * TIMEOUTS.sync_limit).as_millis();
@@ -492,12 +539,12 @@ fn b8_follower_that_never_acks_is_disconnected() {
     assert_eq!(harness.member.role(), Role::Leading(2));
 }
 
-/// Its learner asks again on the next connection, and must not have both.
+/// The learner forwards the request again on its next connection, and it must not be applied twice.
 #[test]
 fn q6_request_from_closed_connection_does_not_block_sync() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, Says::Ack(zxid(2, 0)));
+    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
     harness.advance_ms(0);
     let request = ForwardedRequest {
         session: SessionId(1),
@@ -506,51 +553,50 @@ fn q6_request_from_closed_connection_does_not_block_sync() {
         body: Bytes::new(),
         authinfo: None,
     };
-    let outputs = harness.recv_on(conn_id, Says::Request(request));
-    assert_eq!(outputs, ["prepares CREATE with number 1"]);
+    let outputs = harness.recv_on(conn_id, QuorumMessage::Request(request));
+    assert_eq!(outputs, ["prepares CREATE cxid=1"]);
     assert!(harness.member.sync(harness.now, 7));
     assert!(
         harness.drain_outputs().is_empty(),
-        "the request comes first"
+        "the sync must wait for the earlier request"
     );
     harness.member.on_disconnect(harness.now, conn_id);
     assert!(!harness.member.is_connected(conn_id));
-    // One answer is for the ping before, the next one for the sync.
-    let pong = || Says::Pong(zxid(1, 3), Vec::new());
+    // The first reply is for the earlier ping, and the second one is for the sync's ping.
+    let pong = || QuorumMessage::Pong(zxid(1, 3), Vec::new());
     let outputs = [
         harness.drain_outputs(),
         harness.recv(pong()),
         harness.recv(pong()),
     ]
     .concat();
-    assert_eq!(outputs, ["PING 1:3", "has synced 7"]);
+    assert_eq!(outputs, ["PING 1:3", "completes sync 7"]);
 }
 
-/// What it would prepare next would rest on that tree. If the digests were wrong and not the tree, each transaction would cost an election.
+/// The leader must not prepare further transactions from a bad tree. Stepping down is rate limited
+/// because, if the digests were wrong rather than the tree, every transaction would cause an
+/// election.
 #[test]
 fn h15_leader_steps_down_on_digest_mismatch_at_most_once_per_minute() {
     let mut harness = leader_with(recovered(1..4));
     assert!(harness.member.on_digest_mismatch(harness.now));
-    assert_eq!(
-        harness.drain_outputs().last().unwrap(),
-        "looks for a leader"
-    );
-    assert_eq!(harness.elect(2)[0], "builds its tree from disk");
+    assert_eq!(harness.drain_outputs().last().unwrap(), "enters LOOKING");
+    assert_eq!(harness.elect(2)[0], "rebuilds tree from disk");
     assert!(!harness.member.on_digest_mismatch(harness.now));
     harness.now += Duration::from_secs(60);
     assert!(harness.member.on_digest_mismatch(harness.now));
 }
 
-/// An image of a large tree takes long, and clients go on writing.
+/// Sending a large snapshot takes a long time, and clients keep writing in the meantime.
 #[test]
 fn h7_transactions_committed_during_snap_follow_snapshot() {
     let mut harness = leader();
     harness.snapshots_are_slow = true;
     let (conn_id, outputs) = join(&mut harness, 3, (0, 0), None);
-    assert_eq!(outputs, ["SNAP 2:0", "image"]);
+    assert_eq!(outputs, ["SNAP 2:0", "snapshot data"]);
     propose(&mut harness, 1);
-    harness.recv(Says::Ack(zxid(2, 1)));
-    // P10: as long as it goes on, it may take longer than all the rest.
+    harness.recv(QuorumMessage::Ack(zxid(2, 1)));
+    // P10: the transfer may exceed `initLimit` as long as it makes progress.
     for _ in 0..20 {
         harness.now += TIMEOUTS.tick_time * (TIMEOUTS.init_limit - 1);
         harness.member.on_snapshot_progress(harness.now, conn_id);
@@ -558,7 +604,7 @@ fn h7_transactions_committed_during_snap_follow_snapshot() {
     assert!(
         propose(&mut harness, 2)
             .iter()
-            .all(|line| line != "hangs up")
+            .all(|line| line != "closes connection")
     );
     harness.member.on_snapshot_sent(harness.now, conn_id);
     let rest = [
@@ -569,26 +615,32 @@ fn h7_transactions_committed_during_snap_follow_snapshot() {
     ];
     assert_eq!(harness.drain_outputs(), rest);
 
-    // More than is kept in memory.
+    // Commit more transactions than the leader keeps in memory.
     let (conn_id, _) = join(&mut harness, 3, (0, 0), None);
     for counter in 3..700 {
         propose(&mut harness, counter);
-        harness.recv(Says::Ack(zxid(2, counter)));
+        harness.recv(QuorumMessage::Ack(zxid(2, counter)));
     }
     harness.member.on_snapshot_sent(harness.now, conn_id);
-    assert_eq!(harness.drain_outputs(), ["reads its log behind 2:1"]);
+    assert_eq!(harness.drain_outputs(), ["reads log after 2:1"]);
 }
 
-/// A learner that asks for an image may have acknowledged what this leader has only in its log. With the image it forgets that.
+/// A learner that requests a snapshot may have acknowledged transactions that the leader has logged
+/// but not applied. Installing a snapshot without them would lose them.
 #[test]
 fn h16_snapshot_includes_everything_learner_may_have_acked() {
     for (epoch, expected) in [
         (
             None,
-            &["hangs up", "builds its tree from disk", "SNAP 2:1", "image"][..],
+            &[
+                "closes connection",
+                "rebuilds tree from disk",
+                "SNAP 2:1",
+                "snapshot data",
+            ][..],
         ),
-        // It says that it has nothing: others need not wait for it.
-        (Some(0), &["SNAP 2:0", "image"]),
+        // This learner reports an empty history, so the leader need not rebuild its tree.
+        (Some(0), &["SNAP 2:0", "snapshot data"]),
     ] {
         let mut harness = leader_with(RecoveredState {
             base_zxid: zxid(1, 2),
@@ -602,14 +654,14 @@ fn h16_snapshot_includes_everything_learner_may_have_acked() {
         assert_eq!(harness.member.role(), Role::Looking);
         harness.elect(2);
         let (first, _) = harness.connect_learner(1, 2, b"zk-zab 1");
-        harness.recv_on(first, Says::AckEpoch(zxid(1, 3), Some(1)));
-        // An observer is sent an image of the tree that the leader has so far.
+        harness.recv_on(first, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+        // An observer gets a snapshot of the leader's current tree.
         let (observer, _) = harness.connect_learner(7, 1, b"zk-zab 1");
-        let outputs = harness.recv_on(observer, Says::AckEpoch(zxid(0, 0), Some(0)));
-        assert_eq!(outputs, ["SNAP 2:0", "image"]);
+        let outputs = harness.recv_on(observer, QuorumMessage::AckEpoch(zxid(0, 0), Some(0)));
+        assert_eq!(outputs, ["SNAP 2:0", "snapshot data"]);
 
         let (conn_id, _) = harness.connect_learner(3, 3, b"zk-zab 1");
-        let outputs = harness.recv_on(conn_id, Says::AckEpoch(zxid(0, 0), epoch));
+        let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(0, 0), epoch));
         assert_eq!(outputs, expected);
     }
 }

@@ -1,29 +1,29 @@
-//! What a learner does, rule by rule. The test is its leader, member 3.
+//! Tests of the learner's protocol rules. The test plays the leader, member 3.
 
 use bytes::Bytes;
 use zk_proto::Zxid;
-use zk_proto::quorum::{LearnerInfo, QuorumMessage as Says};
+use zk_proto::quorum::{LearnerInfo, QuorumMessage};
 use zk_zab::{RecoveredState, Role};
 
 use crate::harness::{Harness, TIMEOUTS, proposal, recovered, zxid};
 
 const ZK_ZAB_EXTENSION: Bytes = Bytes::from_static(b"zk-zab 1");
 
-fn leader_info(epoch: u32) -> Says {
-    Says::LeaderInfo(zxid(epoch, 0), LearnerInfo::PROTOCOL, Bytes::new())
+fn leader_info(epoch: u32) -> QuorumMessage {
+    QuorumMessage::LeaderInfo(zxid(epoch, 0), LearnerInfo::PROTOCOL, Bytes::new())
 }
 
-/// It has the transactions 1:1 to 1:3, and follows in epoch 2.
+/// Returns a follower in epoch 2 with transactions 1:1 to 1:3.
 fn follower(leader_extension: Bytes) -> Harness {
     let mut harness = Harness::follower(recovered(1..4));
-    harness.recv(Says::LeaderInfo(
+    harness.recv(QuorumMessage::LeaderInfo(
         zxid(2, 0),
         LearnerInfo::PROTOCOL,
         leader_extension,
     ));
-    harness.recv(Says::Diff(zxid(1, 3)));
-    harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
-    harness.recv(Says::UpToDate);
+    harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+    harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    harness.recv(QuorumMessage::UpToDate);
     assert!(matches!(harness.member.role(), Role::Following(2, _)));
     harness
 }
@@ -37,11 +37,14 @@ fn p7_p8_epoch_is_accepted_once_and_persisted_before_ackepoch() {
     let mut harness = Harness::follower(accepted(1));
     harness.disk_is_slow = true;
     assert_eq!(harness.recv(leader_info(2)), ["writes acceptedEpoch 2"]);
-    assert_eq!(harness.complete_writes(), ["ACKEPOCH 1:3 of epoch 1"]);
+    assert_eq!(harness.complete_writes(), ["ACKEPOCH 1:3 currentEpoch=1"]);
     let mut harness = Harness::follower(accepted(2));
-    assert_eq!(harness.recv(leader_info(2)), ["ACKEPOCH 1:3 -1"]);
+    assert_eq!(
+        harness.recv(leader_info(2)),
+        ["ACKEPOCH 1:3 currentEpoch=-1"]
+    );
     let mut harness = Harness::follower(accepted(3));
-    assert_eq!(harness.recv(leader_info(2)), ["hangs up"]);
+    assert_eq!(harness.recv(leader_info(2)), ["closes connection"]);
 }
 
 #[test]
@@ -52,38 +55,38 @@ fn p10_learner_tries_five_times_to_connect_to_leader() {
         assert!(harness.drain_outputs().is_empty());
         assert_eq!(
             harness.advance_ms(100),
-            ["dials 3", "FOLLOWERINFO 1:0 I am 2 zk-zab 1"]
+            ["connects to 3", "FOLLOWERINFO 1:0 sid=2 zk-zab 1"]
         );
     }
     harness.member.on_disconnect(harness.now, harness.conn_id);
-    assert_eq!(harness.drain_outputs(), ["hangs up"]);
+    assert_eq!(harness.drain_outputs(), ["closes connection"]);
 }
 
 #[test]
 fn h9_sync_must_start_with_diff_trunc_or_snap() {
     for message in [
         proposal(1, 4),
-        Says::NewLeader(zxid(2, 0), Bytes::new()),
-        Says::UpToDate,
+        QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()),
+        QuorumMessage::UpToDate,
     ] {
         let mut harness = Harness::follower(recovered(1..4));
         harness.recv(leader_info(2));
-        assert_eq!(harness.recv(message), ["hangs up"]);
+        assert_eq!(harness.recv(message), ["closes connection"]);
     }
-    // Behind an image comes what it has.
+    // After a SNAP, the learner skips transactions that the snapshot already contains.
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
-    assert!(harness.recv(Says::Snap(zxid(1, 9))).is_empty());
+    assert!(harness.recv(QuorumMessage::Snap(zxid(1, 9))).is_empty());
     harness
         .member
         .on_snapshot_received(harness.now, harness.conn_id);
     assert_eq!(
         harness.drain_outputs(),
-        ["writes the image of 1:9", "uses the image"]
+        ["writes snapshot 1:9", "installs snapshot"]
     );
     assert!(harness.recv(proposal(1, 9)).is_empty());
-    assert!(harness.recv(Says::Commit(zxid(1, 9))).is_empty());
-    assert_eq!(harness.recv(proposal(1, 10)), ["writes 1:10"]);
+    assert!(harness.recv(QuorumMessage::Commit(zxid(1, 9))).is_empty());
+    assert_eq!(harness.recv(proposal(1, 10)), ["logs 1:10"]);
 }
 
 #[test]
@@ -91,7 +94,7 @@ fn snapshot_is_expected_until_received_or_connection_closes() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     assert!(!harness.member.expects_snapshot(harness.conn_id));
-    harness.recv(Says::Snap(zxid(1, 9)));
+    harness.recv(QuorumMessage::Snap(zxid(1, 9)));
     assert!(harness.member.expects_snapshot(harness.conn_id));
     assert!(
         harness
@@ -102,10 +105,10 @@ fn snapshot_is_expected_until_received_or_connection_closes() {
 
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
-    harness.recv(Says::Snap(zxid(1, 9)));
+    harness.recv(QuorumMessage::Snap(zxid(1, 9)));
     let conn_id = harness.conn_id;
-    // This member itself ends it, so nobody tells it that the connection is gone.
-    assert_eq!(harness.recv(proposal(1, 10))[0], "hangs up");
+    // The member closes the connection itself, so `on_disconnect` is never called.
+    assert_eq!(harness.recv(proposal(1, 10))[0], "closes connection");
     assert!(!harness.member.expects_snapshot(conn_id));
     assert!(!harness.member.on_snapshot_received(harness.now, conn_id));
 }
@@ -113,39 +116,46 @@ fn snapshot_is_expected_until_received_or_connection_closes() {
 #[test]
 fn h10_inconsistent_learner_requests_snap_once_per_epoch() {
     let expect_snap_sync = |harness: &mut Harness| {
-        // It is back at the same leader, without an election.
-        assert_eq!(harness.recv(leader_info(2)), ["ACKEPOCH 0:0 -1"]);
-        harness.recv(Says::Snap(zxid(2, 0)));
+        // The learner has reconnected to the same leader without an election.
+        assert_eq!(
+            harness.recv(leader_info(2)),
+            ["ACKEPOCH 0:0 currentEpoch=-1"]
+        );
+        harness.recv(QuorumMessage::Snap(zxid(2, 0)));
         harness
             .member
             .on_snapshot_received(harness.now, harness.conn_id);
         harness.drain_outputs();
     };
-    let reconnect = ["dials 3", "FOLLOWERINFO 2:0 I am 2 zk-zab 1"];
+    let reconnect = ["connects to 3", "FOLLOWERINFO 2:0 sid=2 zk-zab 1"];
     for gap in [
         proposal(2, 2),
         proposal(1, 3),
         proposal(1, 5),
-        Says::Commit(zxid(2, 1)),
+        QuorumMessage::Commit(zxid(2, 1)),
     ] {
         let mut harness = follower(ZK_ZAB_EXTENSION);
         let outputs = harness.recv(gap.clone());
         assert_eq!(
             outputs,
-            [&["hangs up", "looks for a leader"], &reconnect[..]].concat()
+            [&["closes connection", "enters LOOKING"], &reconnect[..]].concat()
         );
         expect_snap_sync(&mut harness);
-        assert_eq!(harness.recv(proposal(2, 2)), ["hangs up"], "one is enough");
+        assert_eq!(
+            harness.recv(proposal(2, 2)),
+            ["closes connection"],
+            "only one SNAP may be requested per epoch"
+        );
     }
-    // The disk has nothing to which it could go back.
+    // The TRUNC zxid precedes the start of the learner's log.
     let mut harness = Harness::follower(RecoveredState {
         log_start: zxid(1, 3),
         ..recovered([])
     });
     harness.recv(leader_info(2));
     assert_eq!(
-        harness.recv(Says::Trunc(zxid(1, 2))),
-        [&["hangs up"], &reconnect[..]].concat()
+        harness.recv(QuorumMessage::Trunc(zxid(1, 2))),
+        [&["closes connection"], &reconnect[..]].concat()
     );
     expect_snap_sync(&mut harness);
 }
@@ -157,18 +167,21 @@ fn h10_learner_reports_real_zxid_to_new_epoch_before_requesting_snap() {
     let outputs = harness.recv(leader_info(3));
     assert_eq!(
         outputs,
-        ["writes acceptedEpoch 3", "ACKEPOCH 1:3 of epoch 2"]
+        ["writes acceptedEpoch 3", "ACKEPOCH 1:3 currentEpoch=2"]
     );
     assert_eq!(
-        harness.recv(Says::Diff(zxid(1, 3)))[..2],
-        ["hangs up", "dials 3"]
+        harness.recv(QuorumMessage::Diff(zxid(1, 3)))[..2],
+        ["closes connection", "connects to 3"]
     );
-    assert_eq!(harness.recv(leader_info(3)), ["ACKEPOCH 0:0 -1"]);
-    // A leader without a history has no image: then there is nothing to keep.
-    let outputs = harness.recv(Says::Diff(Zxid(0)));
+    assert_eq!(
+        harness.recv(leader_info(3)),
+        ["ACKEPOCH 0:0 currentEpoch=-1"]
+    );
+    // A leader with an empty history sends no snapshot, so the learner discards its whole log.
+    let outputs = harness.recv(QuorumMessage::Diff(Zxid(0)));
     assert_eq!(
         outputs,
-        ["cuts its log behind 0:0", "builds its tree from disk"]
+        ["truncates log after 0:0", "rebuilds tree from disk"]
     );
 }
 
@@ -178,48 +191,57 @@ fn h11_digest_mismatch_requests_snap_once() {
     assert!(harness.member.on_digest_mismatch(harness.now));
     assert_eq!(
         harness.drain_outputs()[..3],
-        ["hangs up", "looks for a leader", "dials 3"]
+        ["closes connection", "enters LOOKING", "connects to 3"]
     );
-    assert_eq!(harness.recv(leader_info(2)), ["ACKEPOCH 0:0 -1"]);
-    harness.recv(Says::Snap(zxid(2, 0)));
+    assert_eq!(
+        harness.recv(leader_info(2)),
+        ["ACKEPOCH 0:0 currentEpoch=-1"]
+    );
+    harness.recv(QuorumMessage::Snap(zxid(2, 0)));
     harness
         .member
         .on_snapshot_received(harness.now, harness.conn_id);
-    harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
-    harness.recv(Says::UpToDate);
+    harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    harness.recv(QuorumMessage::UpToDate);
     assert!(
         !harness.member.on_digest_mismatch(harness.now),
-        "another one would not help"
+        "a second snapshot from the same leader would not help"
     );
     assert!(harness.drain_outputs().is_empty());
 }
 
-/// As [`h11_digest_mismatch_requests_snap_once`]: it goes on as well as it can, and the next leader is asked.
+/// If a snapshot does not fix the mismatch, the learner keeps serving until the next epoch.
 #[test]
 fn h11_persistent_digest_mismatch_requests_snap_from_next_leader() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.member.on_digest_mismatch(harness.now);
     harness.drain_outputs();
     harness.recv(leader_info(2));
-    harness.recv(Says::Snap(zxid(2, 0)));
+    harness.recv(QuorumMessage::Snap(zxid(2, 0)));
     harness
         .member
         .on_snapshot_received(harness.now, harness.conn_id);
-    harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
-    harness.recv(Says::UpToDate);
+    harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    harness.recv(QuorumMessage::UpToDate);
     harness.member.on_digest_mismatch(harness.now);
-    // The connection is lost, and the leader is still there: nothing has changed.
+    // Reconnecting within the same epoch does not trigger another request.
     harness.member.on_disconnect(harness.now, harness.conn_id);
     harness.elect(3);
-    assert_eq!(harness.recv(leader_info(2)), ["ACKEPOCH 2:0 -1"]);
+    assert_eq!(
+        harness.recv(leader_info(2)),
+        ["ACKEPOCH 2:0 currentEpoch=-1"]
+    );
     harness.member.on_disconnect(harness.now, harness.conn_id);
     harness.elect(3);
     harness.recv(leader_info(3));
     assert_eq!(
-        harness.recv(Says::Diff(zxid(2, 0)))[..2],
-        ["hangs up", "dials 3"]
+        harness.recv(QuorumMessage::Diff(zxid(2, 0)))[..2],
+        ["closes connection", "connects to 3"]
     );
-    assert_eq!(harness.recv(leader_info(3)), ["ACKEPOCH 0:0 -1"]);
+    assert_eq!(
+        harness.recv(leader_info(3)),
+        ["ACKEPOCH 0:0 currentEpoch=-1"]
+    );
 }
 
 #[test]
@@ -229,8 +251,11 @@ fn h11_digest_mismatch_during_recovery_requests_snap() {
         ..recovered(1..4)
     });
     harness.recv(leader_info(2));
-    harness.recv(Says::Diff(zxid(1, 3)));
-    assert_eq!(harness.recv(leader_info(2)), ["ACKEPOCH 0:0 -1"]);
+    harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+    assert_eq!(
+        harness.recv(leader_info(2)),
+        ["ACKEPOCH 0:0 currentEpoch=-1"]
+    );
 }
 
 #[test]
@@ -238,12 +263,12 @@ fn h11_member_with_digest_mismatch_rebuilds_tree_before_leading() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.member.on_digest_mismatch(harness.now);
     harness.drain_outputs();
-    // The leader is gone, too.
+    // The leader becomes unreachable before it can send a snapshot.
     for _ in 0..5 {
         harness.member.on_disconnect(harness.now, harness.conn_id);
         harness.advance_ms(100);
     }
-    assert_eq!(harness.elect(2), ["builds its tree from disk"]);
+    assert_eq!(harness.elect(2), ["rebuilds tree from disk"]);
 }
 
 #[test]
@@ -251,17 +276,20 @@ fn h12_h13_history_is_durable_before_newleader_is_acked() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     harness.disk_is_slow = true;
-    harness.recv(Says::Diff(zxid(1, 4)));
+    harness.recv(QuorumMessage::Diff(zxid(1, 4)));
     harness.recv(proposal(1, 4));
-    harness.recv(Says::Commit(zxid(1, 4)));
-    assert_eq!(harness.recv(proposal(1, 5)), ["writes 1:5"]);
-    let outputs = harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
+    harness.recv(QuorumMessage::Commit(zxid(1, 4)));
+    assert_eq!(harness.recv(proposal(1, 5)), ["logs 1:5"]);
+    let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     assert_eq!(outputs, ["writes currentEpoch 2"]);
     assert_eq!(harness.complete_writes(), ["ACK 2:0", "ACK 1:5"]);
-    // What was not committed before waits.
-    let outputs = harness.recv(Says::UpToDate);
+    // UPTODATE applies only committed transactions, so 1:5 waits for its COMMIT.
+    let outputs = harness.recv(QuorumMessage::UpToDate);
     assert_eq!(outputs, ["applies 1:4", "follows 3 in epoch 2", "ACK 2:0"]);
-    assert_eq!(harness.recv(Says::Commit(zxid(1, 5))), ["applies 1:5"]);
+    assert_eq!(
+        harness.recv(QuorumMessage::Commit(zxid(1, 5))),
+        ["applies 1:5"]
+    );
 }
 
 #[test]
@@ -271,11 +299,11 @@ fn b5_proposals_are_acked_and_committed_in_order() {
     harness.recv(proposal(2, 1));
     harness.recv(proposal(2, 2));
     assert_eq!(harness.complete_writes(), ["ACK 2:1", "ACK 2:2"]);
-    let outputs = harness.recv(Says::Commit(zxid(2, 2)));
+    let outputs = harness.recv(QuorumMessage::Commit(zxid(2, 2)));
     assert_eq!(
         outputs[..2],
-        ["hangs up", "looks for a leader"],
-        "2:1 is older"
+        ["closes connection", "enters LOOKING"],
+        "2:1 must be committed before 2:2"
     );
 }
 
@@ -287,15 +315,15 @@ fn b9_ack_and_commit_are_cumulative_between_zk_zab_members() {
         harness.recv(proposal(2, counter));
     }
     assert_eq!(harness.complete_writes(), ["ACK 2:3"]);
-    let outputs = harness.recv(Says::Commit(zxid(2, 2)));
+    let outputs = harness.recv(QuorumMessage::Commit(zxid(2, 2)));
     assert_eq!(outputs, ["applies 2:1", "applies 2:2"]);
-    let outputs = harness.recv(Says::Commit(zxid(2, 4)));
-    assert_eq!(outputs[0], "hangs up", "it was not proposed");
+    let outputs = harness.recv(QuorumMessage::Commit(zxid(2, 4)));
+    assert_eq!(outputs[0], "closes connection", "2:4 was never proposed");
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.recv(proposal(2, 1));
-    harness.recv(Says::Commit(zxid(2, 1)));
-    let outputs = harness.recv(Says::Commit(zxid(2, 1)));
-    assert_eq!(outputs[0], "hangs up", "it was committed before");
+    harness.recv(QuorumMessage::Commit(zxid(2, 1)));
+    let outputs = harness.recv(QuorumMessage::Commit(zxid(2, 1)));
+    assert_eq!(outputs[0], "closes connection", "2:1 is already committed");
 }
 
 #[test]
@@ -306,7 +334,7 @@ fn b7_learner_disconnects_from_silent_leader() {
     }
     assert_eq!(
         with_zk_zab.advance_ms(1),
-        ["hangs up", "looks for a leader"]
+        ["closes connection", "enters LOOKING"]
     );
     let remaining =
         TIMEOUTS.tick_time * TIMEOUTS.sync_limit - std::time::Duration::from_millis(1199);
@@ -317,7 +345,7 @@ fn b7_learner_disconnects_from_silent_leader() {
     );
     assert_eq!(
         with_apache.advance_ms(1),
-        ["hangs up", "looks for a leader"]
+        ["closes connection", "enters LOOKING"]
     );
 }
 
@@ -325,13 +353,13 @@ fn b7_learner_disconnects_from_silent_leader() {
 fn w2_current_epoch_is_written_before_its_transactions() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(4));
-    harness.recv(Says::Diff(zxid(3, 1)));
-    assert_eq!(harness.recv(proposal(1, 4)), ["writes 1:4"]);
+    harness.recv(QuorumMessage::Diff(zxid(3, 1)));
+    assert_eq!(harness.recv(proposal(1, 4)), ["logs 1:4"]);
     assert_eq!(
         harness.recv(proposal(3, 1)),
-        ["writes currentEpoch 3", "writes 3:1"]
+        ["writes currentEpoch 3", "logs 3:1"]
     );
-    let outputs = harness.recv(Says::NewLeader(zxid(4, 0), Bytes::new()));
+    let outputs = harness.recv(QuorumMessage::NewLeader(zxid(4, 0), Bytes::new()));
     assert_eq!(outputs[..2], ["writes currentEpoch 4", "ACK 4:0"]);
 }
 
@@ -340,14 +368,18 @@ fn w1_w3_w4_truncation_and_appends_are_written_in_order() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     harness.disk_is_slow = true;
-    let outputs = harness.recv(Says::Trunc(zxid(1, 2)));
+    let outputs = harness.recv(QuorumMessage::Trunc(zxid(1, 2)));
     assert_eq!(
         outputs,
-        ["cuts its log behind 1:2", "builds its tree from disk"]
+        ["truncates log after 1:2", "rebuilds tree from disk"]
     );
-    assert_eq!(harness.recv(proposal(1, 3)), ["writes 1:3"]);
-    let outputs = harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
-    assert_eq!(outputs, ["writes currentEpoch 2"], "and says nothing");
+    assert_eq!(harness.recv(proposal(1, 3)), ["logs 1:3"]);
+    let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    assert_eq!(
+        outputs,
+        ["writes currentEpoch 2"],
+        "no ACK may be sent before the writes are durable"
+    );
     assert_eq!(harness.complete_writes(), ["ACK 2:0", "ACK 1:3"]);
 }
 
@@ -357,11 +389,14 @@ fn w5_member_votes_only_after_pending_writes_complete() {
     harness.disk_is_slow = true;
     harness.recv(proposal(2, 1));
     harness.member.on_disconnect(harness.now, harness.conn_id);
-    assert_eq!(harness.drain_outputs(), ["hangs up", "looks for a leader"]);
+    assert_eq!(
+        harness.drain_outputs(),
+        ["closes connection", "enters LOOKING"]
+    );
     assert_eq!(
         harness.member.next_deadline(),
         None,
-        "it waits for the disk"
+        "the election must wait for the pending write"
     );
     harness.complete_writes();
     assert!(harness.member.next_deadline().is_some());
@@ -375,10 +410,10 @@ fn w6_lost_log_marker_stays_on_disk_until_sync_completes() {
     });
     harness.recv(leader_info(2));
     assert_eq!(
-        harness.recv(Says::Diff(zxid(2, 1))),
-        ["writes that it is blank"]
+        harness.recv(QuorumMessage::Diff(zxid(2, 1))),
+        ["sets lost-log marker"]
     );
     harness.recv(proposal(2, 1));
-    let outputs = harness.recv(Says::NewLeader(zxid(2, 0), Bytes::new()));
-    assert_eq!(outputs[..2], ["writes that it is not blank", "ACK 2:0"]);
+    let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    assert_eq!(outputs[..2], ["clears lost-log marker", "ACK 2:0"]);
 }

@@ -1,12 +1,10 @@
-//! Members in a network and on disks that fail, all from one seed.
+//! Deterministic simulation tests of ZAB members with faulty networks and disks.
 //!
-//! What must hold is checked at each transaction that a replica gets: all replicas have the same sequence, and what one has got is never taken
-//! back. At the end the faults stop, and all members must have everything soon.
+//! Safety is checked on every delivery: all replicas apply the same sequence, and a delivered
+//! transaction is never rolled back. Liveness is checked once the faults stop: every member must
+//! catch up soon.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test ends where its data is not what it must be"
-)]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod captured;
 mod clients;

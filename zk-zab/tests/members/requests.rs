@@ -1,4 +1,4 @@
-//! What clients are told while leaders change.
+//! Client requests during normal operation and across leader changes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ impl World {
     }
 }
 
-/// K2: the process of the leader stands still while the others find a new one.
+/// The leader's process is paused while the other members elect a new leader (fs K2).
 #[test]
 fn q3_deposed_leader_does_not_complete_sync() {
     let mut world = World::started(3);
@@ -24,12 +24,12 @@ fn q3_deposed_leader_does_not_complete_sync() {
     world.submit_write(new);
     world.run_until(|world| (!world.committed.is_empty()).then_some(()));
 
-    // It has not looked at the time, and not heard that its learners have left.
+    // The old leader has not yet processed its timers or noticed that its learners left.
     world.servers[old].is_paused = false;
     world.submit_sync(old);
     assert!(matches!(world.role(old), Role::Leading(1)));
     assert!(!world.servers[old].clients.is_idle());
-    // There it has what the new leader's client has written.
+    // Once it follows the new leader, a sync makes the new leader's write visible.
     world.run_until(|world| matches!(world.role(old), Role::Following(2, _)).then_some(()));
     world.submit_sync(old);
     world.run_until(|world| world.servers[old].clients.is_idle().then_some(()));
@@ -48,7 +48,7 @@ fn q1_q2_forwarded_writes_and_syncs_complete_in_order() {
         world.submit_write(leader);
         world.submit_sync(leader);
     }
-    // Whoever gets an answer looks whether it is the one that is due.
+    // The simulated clients check the order of the replies.
     world.run_until(|world| world.servers[index].clients.is_idle().then_some(()));
     assert!(world.servers[leader].clients.is_idle());
     assert_eq!(world.committed.len(), 6);
@@ -60,7 +60,7 @@ fn q4_q5_leader_revalidates_sessions_and_receives_touches() {
     let leader = world.run_until(World::leader);
     for index in 0..3 {
         world.run_until(|world| (world.role(index) != Role::Looking).then_some(()));
-        // A client is heard from, and another one comes with a session.
+        // Touch one session and revalidate another.
         world.submit_revalidation(index);
     }
     world.run_until(|world| (world.touched == 3).then_some(()));
@@ -80,14 +80,20 @@ fn q6_requests_are_dropped_without_leader() {
         .filter(|index| *index != leader)
         .for_each(|index| world.crash(index));
     world.run_until(|world| (world.role(leader) == Role::Looking).then_some(()));
-    assert!(world.servers[leader].clients.is_idle(), "all is void");
+    assert!(
+        world.servers[leader].clients.is_idle(),
+        "the role change must discard pending requests"
+    );
     world.submit_write(leader);
     world.submit_sync(leader);
     world.submit_revalidation(leader);
-    assert!(world.servers[leader].clients.is_idle(), "nothing was sent");
+    assert!(
+        world.servers[leader].clients.is_idle(),
+        "a LOOKING member must reject requests"
+    );
 }
 
-/// With the usual times of `zoo.cfg`, of which `syncLimit` alone would be ten seconds.
+/// Uses the usual `zoo.cfg` timeouts, with which `syncLimit` alone would take ten seconds.
 #[test]
 fn b7_failover_from_silent_leader_takes_under_two_seconds() {
     let timeouts = Timeouts {
@@ -102,7 +108,7 @@ fn b7_failover_from_silent_leader_takes_under_two_seconds() {
         let new = |index| matches!(world.role(index), Role::Leading(2) | Role::Following(2, _));
         others.all(new).then_some(())
     };
-    // All have found the first one.
+    // Wait until every member has joined the first leader.
     world.run_until(|world| {
         (0..5)
             .all(|index| world.role(index) != Role::Looking)
@@ -124,7 +130,7 @@ fn q7_rejoining_follower_knows_which_writes_were_lost() {
     world.run_until(follows);
     world.submit_write(index);
     world.run_until(|world| world.servers[index].clients.is_idle().then_some(()));
-    // The next one is proposed, the one behind it never comes to the leader.
+    // The next write is proposed, but the one after it never reaches the leader.
     world.submit_write(index);
     world.run_until(|world| world.servers[leader].clients.to_prepare.front().map(drop));
     world.prepare(leader);

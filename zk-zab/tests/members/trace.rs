@@ -1,4 +1,4 @@
-//! What members say and want, in words that a transcript can have.
+//! Formatting of packets and member outputs as trace lines.
 
 use zk_proto::quorum::{
     ForwardedRequest, LearnerInfo, Notification, PeerState, QuorumMessage, ServerId,
@@ -6,7 +6,7 @@ use zk_proto::quorum::{
 use zk_proto::{OpCode, Zxid};
 use zk_zab::{Output, Role, Write};
 
-/// `3:7` is the seventh transaction of epoch 3.
+/// Formats a zxid as `epoch:counter`.
 pub(crate) fn zxid(zxid: Zxid) -> String {
     format!("{}:{}", zxid.epoch(), zxid.counter())
 }
@@ -19,10 +19,10 @@ pub(crate) fn vote(notification: &Notification) -> String {
         PeerState::Observing => "OBSERVING",
     };
     if notification.vote.leader == ServerId::NONE {
-        return format!("{state} for nobody in round {}", notification.round);
+        return format!("{state} leader=none round={}", notification.round);
     }
     format!(
-        "{state} for {} with {} of epoch {} in round {}",
+        "{state} leader={} zxid={} peerEpoch={} round={}",
         notification.vote.leader.0,
         zxid(notification.vote.zxid),
         notification.vote.peer_epoch,
@@ -32,7 +32,7 @@ pub(crate) fn vote(notification: &Notification) -> String {
 
 fn info(info: &LearnerInfo) -> String {
     let extension = String::from_utf8_lossy(&info.extension);
-    format!("I am {} {extension}", info.id.0)
+    format!("sid={} {extension}", info.id.0)
         .trim_end()
         .to_owned()
 }
@@ -41,7 +41,7 @@ fn request_summary(request: &ForwardedRequest) -> String {
     let name = request.op.name().unwrap_or("?");
     match request.op {
         OpCode::SYNC => name.to_owned(),
-        _ => format!("{name} with number {}", request.cxid.0),
+        _ => format!("{name} cxid={}", request.cxid.0),
     }
 }
 
@@ -60,9 +60,9 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
                 .to_owned()
         }
         QuorumMessage::AckEpoch(last, Some(epoch)) => {
-            format!("ACKEPOCH {} of epoch {epoch}", zxid(*last))
+            format!("ACKEPOCH {} currentEpoch={epoch}", zxid(*last))
         }
-        QuorumMessage::AckEpoch(last, None) => format!("ACKEPOCH {} -1", zxid(*last)),
+        QuorumMessage::AckEpoch(last, None) => format!("ACKEPOCH {} currentEpoch=-1", zxid(*last)),
         QuorumMessage::Diff(last) => format!("DIFF {}", zxid(*last)),
         QuorumMessage::Trunc(last) => format!("TRUNC {}", zxid(*last)),
         QuorumMessage::Snap(last) => format!("SNAP {}", zxid(*last)),
@@ -74,49 +74,59 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
         QuorumMessage::UpToDate => "UPTODATE".to_owned(),
         QuorumMessage::Ping(last) => format!("PING {}", zxid(*last)),
         QuorumMessage::Pong(last, touched) => {
-            format!("PING {} {} sessions", zxid(*last), touched.len())
+            format!("PING {} sessions={}", zxid(*last), touched.len())
         }
         QuorumMessage::Request(request) => format!("REQUEST {}", request_summary(request)),
         QuorumMessage::Sync => "SYNC".to_owned(),
         QuorumMessage::Revalidate(session) => format!("REVALIDATE {}", session.id),
-        QuorumMessage::Revalidated(session, is_valid) => format!("REVALIDATE {session} {is_valid}"),
+        QuorumMessage::Revalidated(session, is_valid) => {
+            format!("REVALIDATE {session} valid={is_valid}")
+        }
         other => format!("{other:?}"),
     }
 }
 
-/// `None` for what is no secret between a member and its server.
+/// Formats an output, or returns `None` for election notifications and session touches.
+///
+/// Packets start with their uppercase name, and everything else starts with a lowercase letter.
 pub(crate) fn output(output: &Output) -> Option<String> {
     Some(match output {
         Output::SendNotification(..) | Output::Touched(_) => return None,
         Output::Send(_, packet) => message(packet),
-        Output::SendSnapshot(_) => "image".to_owned(),
-        Output::Connect(_, leader) => format!("dials {}", leader.0),
-        Output::Close(_) => "hangs up".to_owned(),
+        Output::SendSnapshot(_) => "snapshot data".to_owned(),
+        Output::Connect(_, leader) => format!("connects to {}", leader.0),
+        Output::Close(_) => "closes connection".to_owned(),
         Output::Write(_, Write::AcceptedEpoch(epoch)) => format!("writes acceptedEpoch {epoch}"),
         Output::Write(_, Write::CurrentEpoch(epoch)) => format!("writes currentEpoch {epoch}"),
-        Output::Write(_, Write::Append(txn)) => format!("writes {}", zxid(txn.zxid)),
-        Output::Write(_, Write::Truncate(last)) => format!("cuts its log behind {}", zxid(*last)),
+        Output::Write(_, Write::Append(txn)) => format!("logs {}", zxid(txn.zxid)),
+        Output::Write(_, Write::Truncate(last)) => format!("truncates log after {}", zxid(*last)),
         Output::Write(_, Write::InstallSnapshot(last)) => {
-            format!("writes the image of {}", zxid(*last))
+            format!("writes snapshot {}", zxid(*last))
         }
-        Output::Write(_, Write::MayHaveLostLog(true)) => "writes that it is blank".to_owned(),
-        Output::Write(_, Write::MayHaveLostLog(false)) => "writes that it is not blank".to_owned(),
+        Output::Write(_, Write::MayHaveLostLog(true)) => "sets lost-log marker".to_owned(),
+        Output::Write(_, Write::MayHaveLostLog(false)) => "clears lost-log marker".to_owned(),
         Output::Deliver(txn) => format!("applies {}", zxid(txn.zxid)),
-        Output::Rebuild => "builds its tree from disk".to_owned(),
-        Output::InstallSnapshot => "uses the image".to_owned(),
+        Output::Rebuild => "rebuilds tree from disk".to_owned(),
+        Output::InstallSnapshot => "installs snapshot".to_owned(),
         Output::ReadLog(_, after, can_fall_back) => {
-            let suffix = if *can_fall_back { ", or its tree" } else { "" };
-            format!("reads its log behind {}{suffix}", zxid(*after))
+            let suffix = if *can_fall_back {
+                " (may fall back to SNAP)"
+            } else {
+                ""
+            };
+            format!("reads log after {}{suffix}", zxid(*after))
         }
-        Output::RoleEnded(reason) => format!("gives up: {reason}"),
-        Output::Role(Role::Looking) => "looks for a leader".to_owned(),
+        Output::RoleEnded(reason) => format!("ends role: {reason}"),
+        Output::Role(Role::Looking) => "enters LOOKING".to_owned(),
         Output::Role(Role::Leading(epoch)) => format!("leads epoch {epoch}"),
         Output::Role(Role::Following(epoch, leader)) => {
             format!("follows {} in epoch {epoch}", leader.0)
         }
         Output::Prepare { request, .. } => format!("prepares {}", request_summary(request)),
-        Output::Synced(token) => format!("has synced {token}"),
-        Output::Revalidate(_, session) => format!("looks for session {}", session.id),
-        Output::Revalidated(session, is_valid) => format!("session {session} lives: {is_valid}"),
+        Output::Synced(token) => format!("completes sync {token}"),
+        Output::Revalidate(_, session) => format!("revalidates session {}", session.id),
+        Output::Revalidated(session, is_valid) => {
+            format!("revalidated session {session} valid={is_valid}")
+        }
     })
 }

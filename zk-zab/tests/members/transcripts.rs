@@ -1,6 +1,7 @@
-//! What members say and do, word for word, in a few stories.
+//! Golden-file tests of the exact messages and actions of members in a few scenarios.
 //!
-//! The stories are in `tests/transcripts`, and are there to be read, too. `ZAB_TRANSCRIPTS=write` writes them anew: read the difference then.
+//! The files in `tests/transcripts` double as documentation. To regenerate them, run the tests with
+//! `ZAB_TRANSCRIPTS=write` and review the diff.
 
 use std::path::Path;
 
@@ -8,10 +9,11 @@ use zk_zab::Role;
 
 use crate::world::World;
 
-/// Pings are left out.
+/// The header of every transcript file.
 const LEGEND: &str = "\
-# `3 -> 1  COMMIT 1:7`: member 3 says this to member 1. `3       writes 1:7`: member 3 does this by itself.
-# `1:7` is the seventh transaction of epoch 1. Pings are left out.
+# `3 -> 1  COMMIT 1:7` is a packet from member 3 to member 1.
+# `3       logs 1:7` is a local action of member 3.
+# `1:7` is the zxid with epoch 1 and counter 7. Pings are omitted.
 ";
 
 impl World {
@@ -19,7 +21,7 @@ impl World {
         self.record(format!("\n# {title}"));
     }
 
-    /// Until nobody has anything to say.
+    /// Runs until the transcript stops growing.
     fn settle(&mut self) {
         let (mut last_len, mut idle_steps) = (self.transcript.len(), 0);
         while idle_steps < 30 {
@@ -46,7 +48,7 @@ impl World {
             .find(|index| expected.get(*index) != actual.get(*index))
         {
             panic!(
-                "{}:{}: members do something else now.\nbefore: {:?}\n   now: {:?}\nIf that is right: ZAB_TRANSCRIPTS=write",
+                "{}:{}: transcript mismatch\nexpected: {:?}\n  actual: {:?}\nif the change is intended, rerun with ZAB_TRANSCRIPTS=write",
                 path.display(),
                 index + 1,
                 expected.get(index),
@@ -65,26 +67,28 @@ fn cold_start_elects_leader_and_serves_requests() {
     world.heading("A client of member 1 writes.");
     world.submit_write(0);
     world.settle();
-    world.heading("It writes and syncs, and so does a client of the leader.");
+    world.heading("Clients of member 1 and of the leader each write and then sync.");
     for index in [0, 2] {
         world.submit_write(index);
         world.submit_sync(index);
     }
     world.settle();
-    world.heading("A client comes to member 1 with a session.");
+    world.heading("A client moves its session to member 1.");
     world.submit_revalidation(0);
     world.settle();
     world.assert_transcript("cold_start");
 }
 
-/// Member 3 leads, and has two transactions that nobody else will have.
+/// Returns an ensemble whose leader, member 3, crashed with two proposals that only it has logged.
 fn crash_leader_with_uncommitted_proposals() -> World {
     let mut world = World::started(3);
     world.settle();
     world.submit_write(2);
     world.settle();
     world.transcript.clear();
-    world.heading("Member 3 leads. Nobody hears what it proposes, and then it crashes.");
+    world.heading(
+        "Member 3 is the leader. Its proposals are lost in a partition, and then it crashes.",
+    );
     (0..2).for_each(|index| world.set_partitioned(2, index, true));
     world.propose_internal(2);
     world.propose_internal(2);
@@ -98,7 +102,7 @@ fn crash_leader_with_uncommitted_proposals() -> World {
 #[test]
 fn restarted_leader_truncates_uncommitted_proposals() {
     let mut world = crash_leader_with_uncommitted_proposals();
-    world.heading("It is back, and forgets what nobody else has.");
+    world.heading("Member 3 restarts and truncates its uncommitted proposals.");
     world.start(2);
     world.settle();
     world.heading("A client writes.");
@@ -111,11 +115,12 @@ fn restarted_leader_truncates_uncommitted_proposals() {
 #[test]
 fn restarted_leader_with_diverged_history_gets_snap() {
     let mut world = crash_leader_with_uncommitted_proposals();
-    world.heading("A client writes at the new leader.");
+    world.heading("A client of the new leader writes.");
     world.submit_write(1);
     world.settle();
     world.heading(
-        "Member 3 is back. Nobody knows how its epoch ended for it, so that it gets an image.",
+        "Member 3 restarts. The leader cannot determine where its log diverged, so it sends a \
+         SNAP.",
     );
     world.start(2);
     world.settle();
@@ -133,7 +138,7 @@ fn lagging_member_catches_up_with_diff() {
     (0..3).for_each(|_| world.submit_write(2));
     world.settle();
     world.transcript.clear();
-    world.heading("Member 1 was away, and gets what it lacks. Meanwhile a client writes.");
+    world.heading("Member 1 restarts and catches up with a DIFF while a client writes.");
     world.start(0);
     world.run_until(|world| {
         let last_entry = world.transcript.last();
@@ -159,12 +164,12 @@ fn member_behind_log_start_gets_snap() {
         world.servers[index].disk.compact(all);
     }
     world.transcript.clear();
-    world.heading("The others start with a snapshot. Then member 1 comes, and gets an image.");
+    world.heading("Members 2 and 3 restart from a snapshot. Member 1 then joins and gets a SNAP.");
     (1..3).for_each(|index| world.start(index));
     world.settle();
     world.start(0);
     world.settle();
-    world.assert_transcript("image");
+    world.assert_transcript("snap");
 }
 
 #[test]
@@ -175,10 +180,10 @@ fn observer_joins_and_forwards_write() {
     world.submit_write(2);
     world.settle();
     world.transcript.clear();
-    world.heading("Member 4 has no vote.");
+    world.heading("Member 4 joins as an observer.");
     world.start(3);
     world.settle();
-    world.heading("One of its clients writes.");
+    world.heading("A client of the observer writes.");
     world.submit_write(3);
     world.settle();
     assert!(matches!(world.role(3), Role::Following(1, _)));
@@ -192,7 +197,7 @@ fn b1_counter_exhaustion_starts_new_epoch() {
     (0..3).for_each(|index| world.start(index));
     world.settle();
     world.transcript.clear();
-    world.heading("Epoch 1 has two numbers. Three clients write.");
+    world.heading("Epoch 1 has only two zxids, and three clients write.");
     (0..3).for_each(|index| world.submit_write(index));
     world.settle();
     assert_eq!(world.committed.len(), 2);

@@ -1,4 +1,4 @@
-//! Servers whose network and disks are data: each thing happens when a test says so.
+//! A deterministic simulation of servers, network and disks, which the test drives step by step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,19 +23,19 @@ pub(crate) const TIMEOUTS: Timeouts = Timeouts {
 pub(crate) enum Payload {
     Message(QuorumMessage),
     Snapshot(Vec<Txn>),
-    /// The other side has ended the connection, or it is broken.
+    /// The peer closed the connection, or the connection broke.
     Eof,
 }
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     pub(crate) accepted_epoch: u32,
     pub(crate) current_epoch: u32,
     pub(crate) may_have_lost_log: bool,
-    /// A snapshot, and up to which transaction it goes.
+    /// The snapshot's last zxid and its contents.
     pub(crate) snapshot: (Zxid, Vec<Txn>),
-    /// What comes behind it.
+    /// The transactions after the snapshot.
     pub(crate) log: Vec<Txn>,
 }
 
@@ -53,7 +53,7 @@ impl Disk {
             Write::Truncate(last) => {
                 assert!(
                     self.snapshot.0 <= last,
-                    "what is left of {:?}?",
+                    "cannot truncate into the snapshot {:?}",
                     self.snapshot
                 );
                 self.log.retain(|txn| txn.zxid <= last);
@@ -66,7 +66,7 @@ impl Disk {
         }
         assert!(
             self.last().epoch() <= self.current_epoch,
-            "an entry before its epoch: {self:?}"
+            "transaction written before its epoch became current: {self:?}"
         );
         assert!(self.current_epoch <= self.accepted_epoch, "{self:?}");
     }
@@ -75,12 +75,12 @@ impl Disk {
         self.log.last().map_or(self.snapshot.0, |txn| txn.zxid)
     }
 
-    /// The tree, as a start finds it.
+    /// Returns the replica that recovery would produce.
     fn replica(&self) -> Vec<Txn> {
         [&self.snapshot.1[..], &self.log].concat()
     }
 
-    /// The beginning of the log is replaced by a snapshot.
+    /// Moves the first `count` log entries into the snapshot.
     pub(crate) fn compact(&mut self, count: usize) {
         let compacted: Vec<_> = self.log.drain(..count).collect();
         if let Some(last) = compacted.last() {
@@ -89,7 +89,8 @@ impl Disk {
         self.snapshot.1.extend(compacted);
     }
 
-    /// The transaction at or before `after`, and some behind it.
+    /// Returns the last zxid at or before `after`, and up to `max_count` transactions that follow
+    /// it.
     fn read(&self, after: Zxid, max_count: usize) -> Option<(Zxid, Vec<Txn>)> {
         if after < self.snapshot.0 {
             return None;
@@ -108,22 +109,23 @@ impl Disk {
 pub(crate) struct Server {
     pub(crate) id: ServerId,
     pub(crate) member: Option<Member>,
-    /// Others take it for a member of Apache ZooKeeper.
+    /// Whether peers see this server as Apache ZooKeeper, because its handshake extension is
+    /// stripped.
     pub(crate) is_apache: bool,
-    /// Its process stands still: it hears nothing, and does not know what time it is.
+    /// Whether the process is paused, so that it receives no messages and its timers do not fire.
     pub(crate) is_paused: bool,
-    /// How often it has crashed.
+    /// The number of crashes so far.
     incarnation: u32,
-    /// Its connections, and where what it says there goes.
+    /// The outgoing pipe of each open connection.
     conns: BTreeMap<QuorumConnId, u64>,
     pub(crate) disk: Disk,
     pub(crate) writes: VecDeque<(Ticket, Write, Vec<Txn>)>,
-    /// What the replica has.
+    /// The transactions applied to the replica.
     pub(crate) replica: Vec<Txn>,
-    /// The image that was read last.
+    /// The snapshot most recently received from a leader.
     pub(crate) received_snapshot: Vec<Txn>,
     pub(crate) clients: Clients,
-    /// Parts of the log that learners lack.
+    /// Pending log reads for learners that are catching up.
     reads: VecDeque<(QuorumConnId, Zxid)>,
 }
 
@@ -146,7 +148,10 @@ impl Server {
     }
 }
 
-/// One direction of a connection on a quorum port: to which server, since which start of it, by which number there, and what is on its way.
+/// One direction of a quorum connection.
+///
+/// `to`, `incarnation` and `conn_id` identify the receiving end, and `queue` holds the data in
+/// flight.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     pub(crate) to: usize,
@@ -158,7 +163,7 @@ pub(crate) struct Pipe {
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) rng: fastrand::Rng,
-    /// Attempts to connect may fail.
+    /// Whether connection attempts and log reads may fail, and restarts may compact the log.
     random_faults: bool,
     pub(crate) now: Duration,
     pub(crate) voters: usize,
@@ -167,20 +172,21 @@ pub(crate) struct World {
     last_pipe_id: u64,
     pub(crate) votes: BTreeMap<(usize, usize), Notification>,
     pub(crate) partitions: BTreeMap<(usize, usize), bool>,
-    /// What any replica has got, and so all must get.
+    /// Every transaction that any replica has applied. All replicas must eventually apply these.
     pub(crate) committed: Vec<Txn>,
-    /// How many clients have asked for something, and how many sessions were said to have been heard from.
+    /// The number of client requests submitted so far.
     pub(crate) requests: i32,
+    /// The number of session touches that leaders have received.
     pub(crate) touched: usize,
     pub(crate) timeouts: Timeouts,
-    /// The last counter of each epoch.
+    /// The highest zxid counter that a leader may use in an epoch.
     pub(crate) max_zxid_counter: u32,
-    /// What was said and done, and when.
+    /// Timestamped trace lines of all packets and actions.
     pub(crate) transcript: Vec<(Duration, String)>,
 }
 
 impl World {
-    /// Servers of any number, to which anything may happen.
+    /// Starts an ensemble with a random size and configuration, and with random faults enabled.
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let voters = if rng.bool() { 3 } else { 5 };
@@ -188,7 +194,7 @@ impl World {
         let mut world = Self::with_rng(rng, voters, observers);
         world.random_faults = true;
         if world.rng.bool() {
-            // Then our members do not wait for it.
+            // With a long `syncLimit`, the shorter timeout between zk-zab members takes effect.
             world.timeouts.sync_limit = 50;
         }
         if world.rng.u8(..3) == 0 {
@@ -201,7 +207,7 @@ impl World {
         world
     }
 
-    /// Voters to which nothing happens by chance.
+    /// Starts an ensemble of voters without random faults.
     pub(crate) fn started(voters: usize) -> Self {
         Self::started_with(voters, TIMEOUTS)
     }
@@ -213,7 +219,7 @@ impl World {
         world
     }
 
-    /// The same, and nobody has started.
+    /// Creates an ensemble without random faults, and does not start its servers.
     pub(crate) fn unstarted(voters: usize, observers: usize) -> Self {
         Self::with_rng(fastrand::Rng::with_seed(0), voters, observers)
     }
@@ -239,7 +245,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until something holds.
+    /// Runs the simulation until `condition` returns a value. Panics with the trace on timeout.
     pub(crate) fn run_until<T>(&mut self, condition: impl Fn(&Self) -> Option<T>) -> T {
         let deadline = self.now
             + self.timeouts.tick_time * 2 * (self.timeouts.init_limit + self.timeouts.sync_limit);
@@ -256,7 +262,7 @@ impl World {
         self.transcript.push((self.now, line));
     }
 
-    /// The last lines of the transcript.
+    /// Returns the last 200 lines of the transcript.
     pub(crate) fn recent_trace(&self) -> String {
         let from = self.transcript.len().saturating_sub(200);
         let lines = self.transcript[from..].iter();
@@ -264,7 +270,7 @@ impl World {
         lines.collect()
     }
 
-    /// Notes what a member wants, and to whom it says something.
+    /// Adds an output to the transcript, with its recipient if it has one. Pings are skipped.
     fn record_output(&mut self, index: usize, output: &Output) {
         if let Output::Send(_, QuorumMessage::Ping(_) | QuorumMessage::Pong(..)) = output {
             return;
@@ -300,7 +306,7 @@ impl World {
         let config = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
         let server = &mut self.servers[index];
         let disk = &mut server.disk;
-        // Sometimes there is a snapshot, and only the end of the log is kept in memory.
+        // With random faults, sometimes compact the log, and load only a suffix of it into memory.
         if self.random_faults && self.rng.u8(..4) == 0 {
             disk.compact(self.rng.usize(..=disk.log.len()));
         }
@@ -356,7 +362,7 @@ impl World {
             return;
         }
         self.record(format!("{} crashes", index + 1));
-        // Any part of what was on its way to the disk may have come there.
+        // Any prefix of the pending writes may have reached the disk.
         let written = self.rng.usize(..=self.servers[index].writes.len());
         let server = &mut self.servers[index];
         for (_, write, snapshot) in server.writes.drain(..).take(written) {
@@ -371,7 +377,7 @@ impl World {
         self.update_connectivity(index);
     }
 
-    /// What was said arrives, then the end.
+    /// Closes a pipe. Data that is already in flight arrives before the EOF.
     fn close_pipe(&mut self, pipe: u64) {
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
             pipe.queue.push_back(Payload::Eof);
@@ -385,7 +391,7 @@ impl World {
         self.partitions
             .insert((one.min(other), one.max(other)), is_partitioned);
         if is_partitioned {
-            // What was on its way is lost, and the servers learn of it at some time.
+            // Data in flight is lost, and each side notices the disconnect later.
             for (index, peer) in [(one, other), (other, one)] {
                 for pipe in self.servers[index].conns.values() {
                     if let Some(pipe) = self.pipes.get_mut(pipe)
@@ -399,7 +405,7 @@ impl World {
         self.update_connectivity(one);
     }
 
-    /// Does what a member wants.
+    /// Executes all pending outputs of a member.
     pub(crate) fn drain_outputs(&mut self, index: usize) {
         while let Some(output) = self.servers[index]
             .member
@@ -513,7 +519,7 @@ impl World {
         self.with_member(index, |member, now| member.on_connect(now, conn_id));
     }
 
-    /// Something happens at a member, if it runs.
+    /// Applies `event` to a member and executes its outputs. Does nothing if the server is down.
     pub(crate) fn with_member(&mut self, index: usize, event: impl FnOnce(&mut Member, Duration)) {
         if let Some(member) = &mut self.servers[index].member {
             event(member, self.now);
@@ -527,15 +533,19 @@ impl World {
         server.replica.push(txn);
         for (position, txn) in server.replica.iter().enumerate() {
             match self.committed.get(position) {
-                Some(committed) => {
-                    assert_eq!(committed, txn, "{} differs at {position}", index + 1)
-                }
+                Some(committed) => assert_eq!(
+                    committed,
+                    txn,
+                    "server {} diverges at position {position}",
+                    index + 1
+                ),
                 None => self.committed.push(txn.clone()),
             }
         }
     }
 
-    /// Something that was said on a connection arrives; false if nothing is on its way.
+    /// Delivers the next payload on a pipe. Returns `false` if the pipe is empty or gone, or if its
+    /// receiver is paused.
     pub(crate) fn deliver_next(&mut self, pipe_id: u64) -> bool {
         let Some(pipe) = self.pipes.get_mut(&pipe_id) else {
             return false;
@@ -561,7 +571,8 @@ impl World {
             }
             Some(Payload::Snapshot(snapshot)) => {
                 self.servers[to].received_snapshot = snapshot;
-                // The sender went on meanwhile, and gives the rest now.
+                // The sender kept running during the transfer, and now sends the rest of the
+                // history.
                 let back = self.servers[to].conns.get(&conn_id);
                 if let Some(back) = back.and_then(|back| self.pipes.get(back))
                     && back.incarnation == self.servers[back.to].incarnation
@@ -594,7 +605,7 @@ impl World {
         }
     }
 
-    /// The disk has written some of what it was given.
+    /// Makes up to `max_count` pending writes durable.
     pub(crate) fn complete_writes(&mut self, index: usize, max_count: usize) {
         let server = &mut self.servers[index];
         let count = max_count.min(server.writes.len());
@@ -625,7 +636,7 @@ impl World {
         }
     }
 
-    /// A part of the log is read for a learner.
+    /// Completes the oldest pending log read with a chunk of random size.
     pub(crate) fn complete_read(&mut self, index: usize) {
         let read_fails = self.random_faults && self.rng.u8(..10) == 0;
         let max_count = self.rng.usize(1..5);
@@ -650,7 +661,7 @@ impl World {
         self.drain_outputs(index);
     }
 
-    /// A leader has something to write itself.
+    /// Proposes a transaction that belongs to no client, if this server is the leader.
     pub(crate) fn propose_internal(&mut self, index: usize) {
         if let Some(zxid) = self.servers[index]
             .member
@@ -661,7 +672,7 @@ impl World {
         }
     }
 
-    /// Everything that is on its way comes, and time passes.
+    /// Delivers all messages in flight, completes all disk I/O, and advances the clock by 10 ms.
     pub(crate) fn run_step(&mut self) {
         let count = self.servers.len();
         for from in 0..count {

@@ -1,4 +1,4 @@
-//! How a leader and its learners agree on the number of the epoch.
+//! Epoch negotiation on the leader: FOLLOWERINFO, LEADERINFO and ACKEPOCH.
 
 use bytes::Bytes;
 use zk_proto::Zxid;
@@ -18,26 +18,29 @@ impl Leader {
         accepted_epoch: u32,
         info: &LearnerInfo,
     ) -> Result<(), EndReason> {
-        // Of two connections of one learner the newer one is meant.
+        // A new connection from the same learner replaces the old one.
         let mut others = self.learners.iter();
         let other = others.find(|(_, learner)| learner.id == Some(info.id));
         if let Some(other) = other.map(|(other, _)| *other) {
             self.disconnect(core, other);
         }
-        // P4
+        // P4: reject learners whose configuration version is greater than 0.
         let is_static_config = info.config_version.unwrap_or_default() <= 0;
         if !is_static_config || info.id == core.my_id || accepted_epoch >= MAX_EPOCH {
             self.disconnect(core, conn_id);
             return Ok(());
         }
         if self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch {
-            // P6
-            return Err("a learner has accepted a later epoch");
+            // P6: this learner could never join our epoch, so step down and let a later one start.
+            return Err(
+                "FOLLOWERINFO or OBSERVERINFO reports an acceptedEpoch later than this leader's \
+                 epoch",
+            );
         }
         let learner = self
             .learners
             .get_mut(&conn_id)
-            .expect("it has said something");
+            .expect("`on_message` found the learner");
         learner.id = Some(info.id);
         learner.state = LearnerState::Identified;
         learner.accepted_epoch = accepted_epoch;
@@ -50,7 +53,7 @@ impl Leader {
 
     pub(super) fn send_leader_info(&self, core: &mut Core, conn_id: QuorumConnId) {
         let epoch = Zxid::new(self.epoch, 0);
-        // P9
+        // P9: send the extension marker only to learners that sent it.
         let has_extensions = self.learners[&conn_id].has_extensions;
         let extension = if has_extensions {
             EXTENSION_MARKER
@@ -70,7 +73,7 @@ impl Leader {
         last_zxid: Zxid,
         epoch: Option<i32>,
     ) -> Result<(), EndReason> {
-        // P3
+        // P3: until the epoch is established, reject learners with a more recent history than ours.
         let learner_summary = epoch.map(|epoch| (epoch.cast_unsigned(), last_zxid));
         if self.stage == Stage::AwaitAckEpoch
             && learner_summary.is_some_and(|summary| summary > self.state_summary)
@@ -81,10 +84,10 @@ impl Leader {
         let learner = self
             .learners
             .get_mut(&conn_id)
-            .expect("it has said something");
-        // P2
+            .expect("`on_message` found the learner");
+        // P2: a learner that had already accepted this epoch does not count toward the quorum.
         learner.counts_for_epoch = learner_summary.is_some() && last_zxid != Zxid(-1);
-        // H10
+        // H10: a repeated ACKEPOCH with zxid 0 is a request for a SNAP.
         learner.wants_snapshot = learner_summary.is_none() && last_zxid == Zxid(0);
         learner.state = LearnerState::EpochAcked(last_zxid);
         if self.stage >= Stage::AwaitNewLeaderAck {
@@ -93,7 +96,11 @@ impl Leader {
         self.check_epoch_quorum_possible(core)
     }
 
-    /// P2: with those that had accepted the epoch before there would be a quorum, and nobody else is about to answer. They accept a later one.
+    /// Steps down if the epoch can no longer reach a quorum (P2).
+    ///
+    /// This happens when a quorum has sent ACKEPOCH, but too many of those learners had already
+    /// accepted the epoch and too few replies are outstanding. They will all count toward a later
+    /// epoch.
     pub(super) fn check_epoch_quorum_possible(&self, core: &Core) -> Result<(), EndReason> {
         let has_acked_epoch =
             |learner: &LearnerHandler| matches!(learner.state, LearnerState::EpochAcked(_));
@@ -104,7 +111,10 @@ impl Leader {
             && self.has_quorum(core, has_acked_epoch)
             && !self.has_quorum(core, can_count);
         if is_stuck {
-            return Err("too few accept the epoch for the first time");
+            return Err(
+                "no ACKEPOCH quorum: too many followers had already accepted this epoch; forcing a \
+                 new election",
+            );
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! `LearnerHandler`: what a leader knows of one of its learners.
+//! The leader's per-learner state.
 
 use std::time::Duration;
 
@@ -9,57 +9,57 @@ use super::outbox::Outbox;
 
 #[derive(Debug)]
 pub(super) struct LearnerHandler {
-    /// Who it is, once it has said so.
+    /// The learner's server id; `None` until FOLLOWERINFO or OBSERVERINFO arrives.
     pub(super) id: Option<ServerId>,
     pub(super) state: LearnerState,
-    /// It knows what our members have agreed on beyond the protocol of Apache ZooKeeper.
+    /// Whether the learner supports the `zk-zab` protocol extensions.
     pub(super) has_extensions: bool,
-    /// It cannot go on with what it has.
+    /// Whether the learner requested a SNAP because its local state is unusable.
     pub(super) wants_snapshot: bool,
-    /// It got one.
+    /// Whether the learner was sent a SNAP on this connection.
     pub(super) is_snap_synced: bool,
-    /// It gets the history when this is committed.
+    /// For an observer, the zxid that must be committed before its sync starts.
     pub(super) sync_after_commit: Option<Zxid>,
-    /// The epoch that it has accepted before.
+    /// The `acceptedEpoch` that the learner reported when it connected.
     pub(super) accepted_epoch: u32,
-    /// It has accepted the epoch, and counts.
+    /// Whether the learner's ACKEPOCH counts toward the quorum for the new epoch.
     pub(super) counts_for_epoch: bool,
-    /// The last transaction that it has acknowledged.
+    /// The highest zxid that the learner has acknowledged.
     pub(super) last_acked: Zxid,
     pub(super) outbox: Outbox,
-    /// The last round of pings that it has answered, and the one that it answers next.
+    /// The latest PING round that the learner has replied to.
     pub(super) last_pong_round: u64,
     next_pong_round: u64,
     pub(super) last_recv: Duration,
-    /// When it had acknowledged all, or something more.
+    /// When the learner last sent an ACK or had no proposals to acknowledge.
     pub(super) last_progress: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LearnerState {
     New,
-    /// Has said who it is, or has been told the epoch.
+    /// FOLLOWERINFO or OBSERVERINFO has arrived; LEADERINFO may already have been sent.
     Identified,
-    /// Has accepted the epoch, and has this as its last transaction.
+    /// ACKEPOCH has arrived with this last zxid.
     EpochAcked(Zxid),
-    /// Waits for a piece of the log on disk.
+    /// Waiting for a log chunk to be read from disk.
     ReadingLog(LogCursor),
-    /// Is sent an image, which has all up to here, and maybe some of what comes next.
+    /// Being sent a fuzzy snapshot that covers this zxid and possibly parts of later transactions.
     SendingSnapshot(Zxid),
-    /// Was sent the history.
+    /// The history and NEWLEADER have been sent.
     AwaitNewLeaderAck,
-    /// Has the history on disk.
+    /// The learner has acknowledged NEWLEADER, so its history is durable.
     Synced,
-    /// Serves clients.
+    /// UPTODATE has been sent, and the learner is serving clients.
     Serving,
 }
 
-/// How far a learner has come that gets the log from disk.
+/// The progress of a learner that is being synced from the on-disk log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogCursor {
-    /// It has all up to here, or says that its log ends there.
+    /// The last zxid sent to the learner, or the one it reported if the sync has not started.
     pub(super) after: Zxid,
-    /// It was told how to begin.
+    /// Whether DIFF, TRUNC or SNAP has been sent.
     pub(super) sync_started: bool,
 }
 
@@ -83,16 +83,16 @@ impl LearnerHandler {
         }
     }
 
-    /// It serves from now on, and answers each ping behind this round.
+    /// Marks the learner as serving. It will reply to every PING after `current_round`.
     pub(super) fn start_serving(&mut self, now: Duration, current_round: u64) {
         self.state = LearnerState::Serving;
-        // It may have waited in silence for the others.
+        // Restart the timeouts, since the learner may have been idle while a quorum synced.
         self.last_recv = now;
         self.last_progress = now;
         self.next_pong_round = current_round + 1;
     }
 
-    /// It has answered a ping; this round was the last.
+    /// Credits a PING reply to the oldest outstanding round, but never beyond `current_round`.
     pub(super) fn on_pong(&mut self, current_round: u64) {
         if self.next_pong_round <= current_round {
             self.last_pong_round = self.next_pong_round;

@@ -1,7 +1,8 @@
-//! How a learner comes to have the leader's history: from memory, from the log on disk, or with an image of the tree.
+//! Learner synchronization from the in-memory history, the on-disk log or a snapshot.
 //!
-//! What is in memory is chosen, sent, and followed by whatever is proposed from then on, all at once, so that nothing is missing and nothing comes
-//! twice. A stretch that is only on disk is sent before, in pieces. It is committed, and does not change.
+//! Sending the in-memory history and subscribing the learner to new proposals happen in one step,
+//! so no transaction is skipped or duplicated. Transactions that are only on disk are sent first,
+//! in chunks. That is safe because they are committed and cannot change.
 
 use std::time::Duration;
 
@@ -17,16 +18,16 @@ use super::{Leader, Stage};
 use crate::history::{History, SyncMode, Txn};
 
 impl Leader {
-    /// The end of the history that a learner gets as committed.
+    /// Returns the last zxid that a syncing learner is sent as committed.
     fn last_committed(&self, core: &Core) -> Zxid {
         match self.stage {
             Stage::Broadcasting => core.last_applied,
-            // H1
+            // H1: a new epoch starts with the leader's entire log, even the unacknowledged part.
             _ => core.history.last_zxid(),
         }
     }
 
-    /// Does that for all who wait for it.
+    /// Starts syncing every learner that has sent ACKEPOCH and is still waiting.
     pub(super) fn sync_waiting_learners(&mut self, core: &mut Core) {
         for conn_id in self.conn_ids_where(|state| matches!(state, LearnerState::EpochAcked(_))) {
             if let LearnerState::EpochAcked(last) = self.learners[&conn_id].state {
@@ -35,16 +36,20 @@ impl Leader {
         }
     }
 
-    /// Begins to give its history to a learner whose log ends with this one.
+    /// Starts syncing a learner whose log ends at `peer_last_zxid`.
     pub(super) fn sync_learner(
         &mut self,
         core: &mut Core,
         conn_id: QuorumConnId,
         peer_last_zxid: Zxid,
     ) {
-        let learner = self.learners.get_mut(&conn_id).expect("it has said so");
+        let learner = self
+            .learners
+            .get_mut(&conn_id)
+            .expect("only connected learners are synced");
         if self.stage == Stage::Broadcasting && !core.is_voter(learner.id) {
-            // H2: nobody tells it what is proposed, and that may be what it has asked for on its last connection.
+            // H2: observers receive no proposals, so wait for the outstanding ones to commit. They
+            // may include requests that the observer forwarded on its previous connection.
             let proposed = learner.sync_after_commit;
             let proposed = proposed.unwrap_or_else(|| core.history.last_zxid());
             learner.sync_after_commit = Some(proposed);
@@ -55,18 +60,18 @@ impl Leader {
         let (id, wants_snapshot) = (learner.id, learner.wants_snapshot);
         let resync = id.and_then(|id| self.pending_resyncs.get(&id).copied());
         match resync {
-            // H8
+            // H8: continue a pending two-step resync.
             Some(PendingResync::Snapshot) => self.send_snapshot(core, conn_id),
             Some(PendingResync::Truncate(last)) if self.has_quorum_without(core, conn_id) => {
                 self.truncate_learner_log(core, conn_id, last)
             }
-            // H10
+            // H10: the learner requested a SNAP.
             _ if wants_snapshot => self.send_snapshot(core, conn_id),
             _ => match core
                 .history
                 .plan_sync(peer_last_zxid, self.last_committed(core))
             {
-                // H6
+                // H6: the on-disk log still has the transactions that were evicted from memory.
                 (SyncMode::TooOld, _) if peer_last_zxid >= core.log_start => {
                     self.request_log_chunk(core, conn_id, peer_last_zxid, false)
                 }
@@ -79,7 +84,9 @@ impl Leader {
         }
     }
 
-    /// Says how the learner begins; false if that was all, or if it begins with an image.
+    /// Sends DIFF, TRUNC or SNAP, and returns whether transactions should follow immediately.
+    ///
+    /// Returns `false` after a SNAP, or if the learner was disconnected for a two-step resync.
     fn start_sync(&mut self, core: &mut Core, conn_id: QuorumConnId, mode: SyncMode) -> bool {
         if let SyncMode::Trunc(common_zxid) | SyncMode::Diverged(common_zxid) = mode
             && !self.on_learner_diverged(core, conn_id, common_zxid)
@@ -97,8 +104,11 @@ impl Leader {
         true
     }
 
-    /// H16: the learner may have acknowledged what the tree of this leader lacks, and forgets it with the image. If it crashed before the rest came,
-    /// the ensemble could forget it too. So the tree has to have the whole log before.
+    /// Rebuilds the data tree from the whole log if a snapshot of it could lose acknowledged data.
+    ///
+    /// H16: installing the snapshot discards any transactions that the learner has acknowledged but
+    /// the tree lacks. If the learner crashed before receiving them again, the ensemble could lose
+    /// them permanently.
     fn rebuild_tree_if_stale(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         let learner = &self.learners[&conn_id];
         let may_have_acked = match learner.state {
@@ -109,7 +119,7 @@ impl Leader {
         };
         let is_tree_stale = core.last_applied < may_have_acked.min(core.history.last_zxid());
         if self.stage == Stage::AwaitNewLeaderAck && is_tree_stale {
-            // An image that is being sent is one of the tree that goes.
+            // Abort snapshots in progress, since they read from the tree being replaced.
             for other in
                 self.conn_ids_where(|state| matches!(state, LearnerState::SendingSnapshot(_)))
             {
@@ -119,10 +129,11 @@ impl Leader {
         }
     }
 
-    /// H7
+    /// Sends SNAP and starts streaming a fuzzy snapshot (H7).
     fn send_snapshot(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         self.rebuild_tree_if_stale(core, conn_id);
-        // The image has all up to here. Its number is beyond whatever else the learner may have, and before the next transaction.
+        // Label the snapshot with the zxid just before the next transaction, so that it ranks later
+        // than anything else the learner may have.
         let last = match core.history.after(core.last_applied).next() {
             Some(next) => Zxid(next.zxid.0 - 1),
             None if self.stage == Stage::Broadcasting => {
@@ -132,12 +143,15 @@ impl Leader {
         };
         core.send(conn_id, QuorumMessage::Snap(last));
         core.outputs.push_back(Output::SendSnapshot(conn_id));
-        let learner = self.learners.get_mut(&conn_id).expect("it gets an image");
+        let learner = self
+            .learners
+            .get_mut(&conn_id)
+            .expect("only connected learners are sent a snapshot");
         learner.is_snap_synced = true;
         learner.state = LearnerState::SendingSnapshot(core.last_applied);
     }
 
-    /// P10
+    /// Restarts the `initLimit` timeout after each snapshot chunk (P10).
     pub(in super::super) fn on_snapshot_progress(
         &mut self,
         core: &Core,
@@ -152,7 +166,7 @@ impl Leader {
         }
     }
 
-    /// Whatever was agreed on meanwhile comes behind the image. There may be more of it than is kept in memory.
+    /// Sends the transactions committed during the snapshot, reading from disk if necessary.
     pub(in super::super) fn on_snapshot_sent(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         if let Some(learner) = self.learners.get(&conn_id)
             && let LearnerState::SendingSnapshot(after) = learner.state
@@ -161,7 +175,7 @@ impl Leader {
         }
     }
 
-    /// The learner has all up to this transaction, and was told how to begin.
+    /// Continues a sync already in progress with the transactions that follow `after`.
     fn continue_sync_after(&mut self, core: &mut Core, conn_id: QuorumConnId, after: Zxid) {
         if after < core.history.base_zxid() {
             self.request_log_chunk(core, conn_id, after, true);
@@ -170,7 +184,7 @@ impl Leader {
         }
     }
 
-    /// H6: has the log read from behind this transaction on.
+    /// Requests the next chunk of the on-disk log, starting after `after` (H6).
     fn request_log_chunk(
         &mut self,
         core: &mut Core,
@@ -178,7 +192,10 @@ impl Leader {
         after: Zxid,
         sync_started: bool,
     ) {
-        let learner = self.learners.get_mut(&conn_id).expect("it gets a history");
+        let learner = self
+            .learners
+            .get_mut(&conn_id)
+            .expect("only connected learners are synced");
         learner.state = LearnerState::ReadingLog(LogCursor {
             after,
             sync_started,
@@ -187,7 +204,7 @@ impl Leader {
             .push_back(Output::ReadLog(conn_id, after, !sync_started));
     }
 
-    /// A piece of the log; `None` if that is not there, or not whole.
+    /// Sends a log chunk to the learner. `chunk` is `None` if the log is missing or incomplete.
     pub(in super::super) fn on_log_read(
         &mut self,
         core: &mut Core,
@@ -205,12 +222,14 @@ impl Leader {
         let committed = self.last_committed(core);
         let chunk = chunk.and_then(|(base_zxid, txns)| History::try_new(base_zxid, txns));
         let plan = chunk.map(|chunk| (chunk.plan_sync(after, committed), chunk));
-        // Who has got a part already has nothing to forget. A piece that says so lacks some of what it has, as if the log was purged meanwhile.
+        // Once the sync has started, only DIFF is valid. Any other mode means that the chunk lacks
+        // transactions the learner already has, for example because the log was purged.
         let is_usable = |mode| mode == SyncMode::Diff || !sync_started && mode != SyncMode::TooOld;
         if let Some(((mode, from), chunk)) = plan
             && is_usable(mode)
         {
-            // What is not committed for certain is in memory, and memory goes on where this piece began, or ended.
+            // Send only the part that precedes the in-memory history. Possibly uncommitted
+            // transactions are always in memory, and `finish_sync` sends those.
             let base_zxid = core.history.base_zxid();
             let txns = chunk.after(from).take_while(|txn| txn.zxid <= base_zxid);
             let txns: Vec<_> = txns.cloned().collect();
@@ -227,7 +246,7 @@ impl Leader {
             }
         }
         if sync_started {
-            // It comes back, and gets an image.
+            // It is too late to switch to SNAP on this connection, so send one after a reconnect.
             self.schedule_resync(conn_id, PendingResync::Snapshot);
             self.disconnect(core, conn_id);
         } else {
@@ -235,16 +254,21 @@ impl Leader {
         }
     }
 
-    /// Gives the learner what is in memory behind this one. From then on it gets every proposal.
+    /// Sends the in-memory history following `after`, then NEWLEADER.
+    ///
+    /// From this point on, the learner is included in the broadcast.
     fn finish_sync(&mut self, core: &mut Core, conn_id: QuorumConnId, after: Zxid) {
         let committed = self.last_committed(core);
-        let learner = self.learners.get_mut(&conn_id).expect("it gets a history");
+        let learner = self
+            .learners
+            .get_mut(&conn_id)
+            .expect("only connected learners are synced");
         learner.state = LearnerState::AwaitNewLeaderAck;
         learner.outbox = Outbox::new(committed, learner.has_extensions);
         let is_voter = core.is_voter(learner.id);
         let txns: Vec<_> = core.history.after(after).cloned().collect();
         for txn in txns {
-            // H2
+            // H2: send committed transactions first, then outstanding proposals to voters only.
             if txn.zxid <= committed {
                 send_committed_txn(core, conn_id, txn);
             } else if is_voter {
@@ -256,7 +280,10 @@ impl Leader {
         core.send(conn_id, QuorumMessage::NewLeader(epoch, config));
     }
 
-    /// H3
+    /// Sends UPTODATE to a synced learner, provided that the leader is broadcasting.
+    ///
+    /// H3: commits made since NEWLEADER are held back until after UPTODATE, because some Apache
+    /// ZooKeeper releases cannot handle them earlier.
     pub(super) fn send_up_to_date(
         &mut self,
         core: &mut Core,
@@ -266,7 +293,10 @@ impl Leader {
         if self.stage < Stage::Broadcasting {
             return;
         }
-        let learner = self.learners.get_mut(&conn_id).expect("it has the history");
+        let learner = self
+            .learners
+            .get_mut(&conn_id)
+            .expect("only connected learners are sent UPTODATE");
         if learner.state == LearnerState::Synced {
             learner.start_serving(now, self.ping_round);
             core.send(conn_id, QuorumMessage::UpToDate);
@@ -274,7 +304,7 @@ impl Leader {
     }
 }
 
-/// A committed transaction, as part of a history.
+/// Sends a committed transaction as a PROPOSAL and COMMIT pair.
 fn send_committed_txn(core: &mut Core, conn_id: QuorumConnId, Txn { zxid, bytes }: Txn) {
     core.send(conn_id, QuorumMessage::Proposal(zxid, bytes));
     core.send(conn_id, QuorumMessage::Commit(zxid));

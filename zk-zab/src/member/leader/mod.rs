@@ -1,7 +1,7 @@
-//! What a leader does: it begins an epoch, gives all learners the same history, and then one transaction after the other.
+//! The leader role: establishing an epoch, syncing learners and broadcasting transactions.
 //!
-//! The rules are in `docs/reference/quorum-protocol.md`, by their names. Here are the stages of an epoch, from its number to the last transaction;
-//! each thing that a leader does for its learners meanwhile has a file.
+//! This module drives the stages of an epoch; the submodules handle the exchanges with learners.
+//! Rule tags such as B3 refer to `docs/reference/quorum-protocol.md`.
 
 mod epoch;
 mod learner_handler;
@@ -24,41 +24,43 @@ use outbox::PendingSync;
 use requests::PendingRequest;
 use resync::PendingResync;
 
-/// How often to ask whether learners are there, if `tickTime` does not want it more often.
+/// The interval between PINGs, unless half of `tickTime` is shorter.
 const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug)]
 pub(super) struct Leader {
     stage: Stage,
     epoch: u32,
-    /// The epoch and the last transaction that this leader was elected with.
+    /// The `currentEpoch` and last zxid with which this leader was elected.
     state_summary: (u32, Zxid),
     learners: BTreeMap<QuorumConnId, LearnerHandler>,
     pending_resyncs: BTreeMap<ServerId, PendingResync>,
-    /// When to give up, before the epoch has begun.
+    /// When to step down if broadcasting has not started yet.
     deadline: Duration,
     next_ping: Duration,
-    /// Requests and syncs that have no place in the history yet.
+    /// The requests and syncs that have not been assigned a position in the history yet.
     pending_requests: VecDeque<PendingRequest>,
-    /// Those of own clients that have one.
+    /// The syncs from local clients that have a position and are waiting to complete.
     local_syncs: VecDeque<PendingSync>,
-    /// The last round of pings, the last one that a quorum has answered, and the one that the last sync waits for.
+    /// The latest round of PINGs sent.
     ping_round: u64,
+    /// The latest round that a quorum has replied to.
     confirmed_round: u64,
+    /// The round that the most recent sync is waiting for.
     required_round: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Learns which epochs were accepted.
+    /// Collecting the accepted epochs of a quorum.
     AwaitFollowerInfo,
-    /// Writes the one that it proposes.
+    /// Writing the new epoch to `acceptedEpoch` before proposing it.
     PersistAcceptedEpoch,
-    /// Waits for a quorum to accept it.
+    /// Waiting for a quorum to accept the new epoch.
     AwaitAckEpoch,
-    /// Writes that it begins.
+    /// Writing the new epoch to `currentEpoch`.
     PersistCurrentEpoch,
-    /// Waits for a quorum to have the history.
+    /// Syncing learners until a quorum has acknowledged NEWLEADER.
     AwaitNewLeaderAck,
     Broadcasting,
 }
@@ -151,13 +153,15 @@ impl Leader {
         }
     }
 
-    /// Whether this member and the learners for which that holds are enough. P5: those without a vote are in no quorum.
+    /// Returns whether the leader and the learners matching `predicate` form a quorum.
+    ///
+    /// P5: observers never count.
     fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         core.quorum
             .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
     }
 
-    /// Whether that holds for a connection of this learner.
+    /// Returns whether server `id` has a connection that matches `predicate`.
     fn learner_matches(&self, id: ServerId, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         let mut learners = self.learners.values();
         learners.any(|learner| learner.id == Some(id) && predicate(learner))
@@ -185,13 +189,13 @@ impl Leader {
             {
                 return self.on_ack_epoch(core, conn_id, last_zxid, epoch);
             }
-            // H14
+            // H14: only the ACK of NEWLEADER completes the sync, whatever is acknowledged first.
             (QuorumMessage::Ack(zxid), LearnerState::AwaitNewLeaderAck)
                 if zxid == Zxid::new(self.epoch, 0) =>
             {
                 learner.state = LearnerState::Synced;
                 learner.last_acked = learner.last_acked.max(learner.outbox.last_sent_commit());
-                // H8
+                // H8: a completed SNAP finishes the two-step resync.
                 if learner.is_snap_synced
                     && let Some(id) = learner.id
                     && self.pending_resyncs.get(&id) == Some(&PendingResync::Snapshot)
@@ -201,7 +205,7 @@ impl Leader {
                 self.send_up_to_date(core, now, conn_id);
             }
             (QuorumMessage::Ack(zxid), state) if state >= LearnerState::AwaitNewLeaderAck => {
-                // B3: logs have no gaps, so that the last one speaks for all. Nobody has what was not proposed.
+                // B3: logs have no gaps, so an ACK is cumulative. Clamp it to the last proposal.
                 learner.last_acked = learner.last_acked.max(zxid.min(core.history.last_zxid()));
                 learner.last_progress = now;
             }
@@ -233,7 +237,7 @@ impl Leader {
         matching.map(|(conn_id, _)| *conn_id).collect()
     }
 
-    /// Does what the disk and the learners have made possible.
+    /// Advances through the stages as far as durable writes and learner replies allow.
     pub(super) fn advance(&mut self, core: &mut Core, now: Duration) {
         loop {
             let durable = core.disk.durable();
@@ -242,7 +246,7 @@ impl Leader {
                     if self
                         .has_quorum(core, |learner| learner.state >= LearnerState::Identified) =>
                 {
-                    // P1
+                    // P1: the new epoch is one more than the highest that the quorum has accepted.
                     let accepted_epochs =
                         self.learners.values().map(|learner| learner.accepted_epoch);
                     let max_accepted = accepted_epochs.chain([durable.accepted_epoch]).max();
@@ -256,7 +260,7 @@ impl Leader {
                         self.send_leader_info(core, conn_id);
                     }
                 }
-                // P2
+                // P2: the epoch starts once a quorum has accepted it for the first time.
                 Stage::AwaitAckEpoch
                     if self.has_quorum(core, |learner| learner.counts_for_epoch) =>
                 {
@@ -271,7 +275,7 @@ impl Leader {
                 Stage::AwaitNewLeaderAck
                     if self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) =>
                 {
-                    // H1
+                    // H1: a quorum now has the leader's entire log, which commits all of it.
                     core.deliver(core.history.last_zxid());
                     self.stage = Stage::Broadcasting;
                     self.next_ping = now;
@@ -291,7 +295,7 @@ impl Leader {
         }
     }
 
-    /// B3: the last transaction that a quorum has, or one that is committed already.
+    /// Returns the highest zxid that is durable on a quorum or already committed (B3).
     fn quorum_acked_zxid(&self, core: &Core) -> Zxid {
         let own_durable = core.disk.durable().last_zxid;
         let acked = self.learners.values().map(|learner| learner.last_acked);
@@ -314,7 +318,7 @@ impl Leader {
         for Txn { zxid, bytes } in committed.take_while(|txn| txn.zxid <= commit_zxid) {
             last = *zxid;
             for learner in self.learners.values_mut() {
-                // B4
+                // B4: followers get COMMIT; observers get the whole transaction in INFORM.
                 let message = if core.is_voter(learner.id) {
                     QuorumMessage::Commit(*zxid)
                 } else {
@@ -328,19 +332,19 @@ impl Leader {
         core.deliver(last);
     }
 
-    /// The number of the next transaction; `None` if the epoch has no more.
+    /// Returns the next zxid, or `None` if not broadcasting or the counter is exhausted.
     pub(super) fn next_zxid(&self, core: &Core) -> Option<Zxid> {
         if self.stage != Stage::Broadcasting {
             return None;
         }
         let last = core.history.last_zxid().max(Zxid::new(self.epoch, 0));
-        // B1
+        // B1: zxids are consecutive, and the counter must never overflow into the epoch.
         let next = last.counter() + 1;
         (next <= core.max_zxid_counter).then(|| Zxid::new(self.epoch, next))
     }
 
     pub(super) fn propose(&mut self, core: &mut Core, txn: Txn) {
-        // B2
+        // B2: send the proposal to every follower that has been sent NEWLEADER, and log it locally.
         for (conn_id, learner) in &self.learners {
             if learner.state >= LearnerState::AwaitNewLeaderAck && core.is_voter(learner.id) {
                 let Txn { zxid, bytes } = txn.clone();
@@ -349,7 +353,7 @@ impl Leader {
         }
         let bytes = txn.bytes.clone();
         core.append(txn)
-            .expect("the next number follows the last one");
+            .expect("the caller checked that the transaction has the next zxid");
         self.on_proposed(core, &bytes);
     }
 
@@ -357,14 +361,17 @@ impl Leader {
         if self.stage < Stage::Broadcasting {
             return match now < self.deadline {
                 true => Ok(()),
-                // P10
-                false => Err("no quorum has agreed in time"),
+                // P10: establishing the epoch and syncing a quorum must finish within `initLimit`.
+                false => Err(
+                    "timed out after initLimit waiting for a quorum to connect and acknowledge \
+                     NEWLEADER",
+                ),
             };
         }
         if now < self.next_ping {
             return Ok(());
         }
-        // B8
+        // B8: drop a follower that has proposals outstanding and sends no ACK for `syncLimit`.
         let last_zxid = core.history.last_zxid();
         for learner in self.learners.values_mut() {
             let must_ack = learner.state >= LearnerState::Synced && core.is_voter(learner.id);
@@ -373,7 +380,7 @@ impl Leader {
             }
         }
         let is_timed_out = |learner: &LearnerHandler| {
-            // To take the history takes longer.
+            // Learners that are still syncing get the longer `initLimit` timeout.
             let recv_timeout = match learner.state {
                 state if state < LearnerState::Synced => core.ticks(core.timeouts.init_limit),
                 _ => core.peer_timeout(learner.has_extensions),
@@ -390,17 +397,17 @@ impl Leader {
             self.disconnect(core, conn_id);
         }
         self.disconnect_learners_to_resync(core);
-        // B7
+        // B7: a leader without a quorum steps down.
         if !self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) {
-            return Err("no quorum follows any more");
+            return Err("leader lost its quorum: too few followers are connected and synced");
         }
-        // B1
+        // B1: when the counter runs out, step down as soon as all proposals are committed.
         if self.next_zxid(core).is_none() && core.last_applied == core.history.last_zxid() {
-            return Err("the epoch has no more numbers");
+            return Err("zxid counter exhausted; forcing a new election");
         }
-        // B6
+        // B6: check periodically that the learners are alive.
         self.ping(core);
-        // Q5
+        // Q5: report local clients' sessions too, just as learners do in their PING replies.
         let touched = core.take_touched_sessions();
         if !touched.is_empty() {
             core.outputs.push_back(Output::Touched(touched));

@@ -1,27 +1,27 @@
-//! `Outbox`: what a learner is told of commits and syncs, in the order in which it has to hear of them.
+//! The per-learner queue that orders commits and SYNC replies.
 //!
-//! A learner of Apache ZooKeeper finds the answers to its clients in this order alone. A sync that comes ahead of the commit of an earlier write,
-//! or behind that of a later one, leaves its later clients without answers for ever.
+//! An Apache ZooKeeper learner matches replies to client requests by order alone. If a SYNC
+//! overtakes the commit of an earlier write, or trails the commit of a later one, subsequent client
+//! requests hang forever.
 
 use std::collections::VecDeque;
 
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
 
-/// A sync that has its place in the history.
+/// A sync that has been assigned a position in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PendingSync {
-    /// By which name the leader's own client waits for it.
+    /// The caller's token. Only meaningful for syncs from the leader's local clients.
     pub(super) token: u64,
-    /// It is answered when this one is committed,
+    /// The zxid that must be committed before the sync completes.
     pub(super) after: Zxid,
-    /// and a quorum has answered this round of pings.
+    /// The PING round that a quorum must reply to before the sync completes.
     pub(super) ping_round: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// The last commit that the learner was told of.
     last_sent_commit: Zxid,
     has_extensions: bool,
     commits: VecDeque<(Zxid, QuorumMessage)>,
@@ -29,7 +29,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// For a learner that has this one, and all before it, and may be one of ours.
+    /// Creates an outbox for a learner that has all commits up to `last_sent_commit`.
     pub(super) fn new(last_sent_commit: Zxid, has_extensions: bool) -> Self {
         Self {
             last_sent_commit,
@@ -50,9 +50,9 @@ impl Outbox {
         self.syncs.push_back(sync);
     }
 
-    /// What to say next, if a quorum has answered this round of pings.
+    /// Returns the next packet to send, given the latest PING round that a quorum has replied to.
     pub(super) fn poll_message(&mut self, confirmed_round: u64) -> Option<QuorumMessage> {
-        // Q2
+        // Q2: a sync follows all earlier commits and blocks later ones until it is confirmed.
         if let Some(sync) = self.syncs.front()
             && sync.after <= self.last_sent_commit
         {
@@ -63,7 +63,7 @@ impl Outbox {
             return Some(QuorumMessage::Sync);
         }
         let (mut zxid, mut message) = self.commits.pop_front()?;
-        // B9
+        // B9: with extensions, coalesce consecutive COMMITs up to the next sync.
         while self.has_extensions
             && matches!(message, QuorumMessage::Commit(_))
             && self.syncs.front().is_none_or(|sync| sync.after > zxid)
@@ -94,13 +94,17 @@ mod tests {
         assert_eq!(
             outbox.poll_message(9),
             None,
-            "the write before it is not committed"
+            "a sync must wait for the preceding write to commit"
         );
         for counter in 2..4 {
             outbox.push_commit(zxid(counter), QuorumMessage::Commit(zxid(counter)));
         }
         assert_eq!(outbox.poll_message(6), Some(QuorumMessage::Commit(zxid(2))));
-        assert_eq!(outbox.poll_message(6), None, "the later write waits, too");
+        assert_eq!(
+            outbox.poll_message(6),
+            None,
+            "commits must wait for the sync"
+        );
         assert_eq!(outbox.poll_message(7), Some(QuorumMessage::Sync));
         assert_eq!(outbox.poll_message(7), None);
         assert_eq!(outbox.poll_message(8), Some(QuorumMessage::Sync));

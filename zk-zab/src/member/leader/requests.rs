@@ -1,7 +1,9 @@
-//! Requests of clients, as they come to a leader: each becomes one transaction, in their order, and syncs have their places among them.
+//! Ordering of client requests and syncs on the leader.
 //!
-//! A sync is answered when all before it is committed, and the leader knows that it still led when the sync came: a quorum has answered pings that
-//! were sent after that. One round of pings serves all syncs that wait for the next one.
+//! Each request becomes one transaction, in arrival order, and syncs are sequenced between them. A
+//! sync completes once all earlier transactions are committed and a quorum has replied to PINGs
+//! sent after the sync arrived, which proves that this member was still the leader. All syncs
+//! waiting for the next round of PINGs share that round.
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
@@ -13,10 +15,10 @@ use super::super::{ClientOp, Core, Output, QuorumConnId};
 use super::outbox::PendingSync;
 use super::{Leader, LearnerState};
 
-/// What has come, and has no place in the history yet.
+/// A request or sync that has not been assigned a position in the history yet.
 #[derive(Debug)]
 pub(super) enum PendingRequest {
-    /// The preparation makes a transaction of it.
+    /// A request that the caller has yet to propose as a transaction.
     Request(QuorumConnId, SessionId, Xid),
     Sync(QuorumConnId, u64),
 }
@@ -25,7 +27,7 @@ impl Leader {
     pub(in super::super) fn submit(&mut self, core: &mut Core, from: QuorumConnId, op: ClientOp) {
         match op {
             ClientOp::Request(request) => {
-                // Q1
+                // Q1: each request yields exactly one transaction, in arrival order.
                 let pending = PendingRequest::Request(from, request.session, request.cxid);
                 self.pending_requests.push_back(pending);
                 core.outputs.push_back(Output::Prepare { from, request });
@@ -35,14 +37,14 @@ impl Leader {
                     .push_back(PendingRequest::Sync(from, token));
                 self.sequence_syncs(core);
             }
-            // Q4
+            // Q4: the leader decides whether a session that moved is still valid.
             ClientOp::Revalidate(session) => {
                 core.outputs.push_back(Output::Revalidate(from, session));
             }
         }
     }
 
-    /// Q4
+    /// Sends a revalidation result to the member that requested it (Q4).
     pub(in super::super) fn reply_to_revalidation(
         &self,
         core: &mut Core,
@@ -58,7 +60,9 @@ impl Leader {
         }
     }
 
-    /// A transaction is proposed. It is the answer to a request if it names that one, as it does for the learner that waits for it.
+    /// Completes the oldest pending request if `txn` has its session id and cxid.
+    ///
+    /// Learners match transactions to their requests in the same way.
     pub(super) fn on_proposed(&mut self, core: &mut Core, txn: &Bytes) {
         let header = TxnHeader::decode(&mut Reader::new(txn, "TxnHeader"));
         if let Some(PendingRequest::Request(_, session, cxid)) = self.pending_requests.front()
@@ -69,7 +73,7 @@ impl Leader {
         }
     }
 
-    /// Q6: nobody waits any more for what came on this connection, and no transaction has to come of it.
+    /// Drops the pending requests of a closed connection, which no longer need a transaction (Q6).
     pub(super) fn drop_pending_requests(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         self.pending_requests.retain(|pending| {
             let (PendingRequest::Request(from, ..) | PendingRequest::Sync(from, _)) = pending;
@@ -78,7 +82,7 @@ impl Leader {
         self.sequence_syncs(core);
     }
 
-    /// Syncs before which no request waits come behind the last proposal.
+    /// Positions the syncs at the head of the queue after the latest proposal.
     fn sequence_syncs(&mut self, core: &mut Core) {
         if !matches!(
             self.pending_requests.front(),
@@ -86,7 +90,7 @@ impl Leader {
         ) {
             return;
         }
-        // Q3: pings that are on their way may have been answered before this came.
+        // Q3: PINGs in flight do not count, since the replies may predate this sync.
         if self.confirmed_round == self.ping_round {
             self.ping(core);
             self.required_round = self.ping_round;
@@ -109,7 +113,7 @@ impl Leader {
         }
     }
 
-    /// Asks all learners whether they are there. Those that serve answer each time, the others never.
+    /// Starts a new round of PINGs. Serving learners reply to each one; the others never do.
     pub(super) fn ping(&mut self, core: &mut Core) {
         self.ping_round += 1;
         let last_zxid = core.history.last_zxid();
@@ -118,9 +122,9 @@ impl Leader {
         }
     }
 
-    /// Says what a quorum's answers to pings have made possible, and all that did not wait for them.
+    /// Updates the confirmed PING round, then sends all commits and sync replies that are ready.
     pub(super) fn flush_commits_and_syncs(&mut self, core: &mut Core) {
-        // Q3
+        // Q3: a round is confirmed once a quorum has replied to it.
         while self.confirmed_round < self.ping_round
             && self.has_quorum(core, |learner| {
                 learner.last_pong_round > self.confirmed_round
@@ -130,7 +134,7 @@ impl Leader {
         }
         if self.confirmed_round == self.ping_round && self.required_round > self.ping_round {
             self.ping(core);
-            // Who is alone needs nobody's answer.
+            // A sole voter confirms the new round immediately.
             return self.flush_commits_and_syncs(core);
         }
         for (conn_id, learner) in &mut self.learners {

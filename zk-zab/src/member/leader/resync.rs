@@ -1,8 +1,10 @@
-//! What a leader still owes to learners of Apache ZooKeeper that had something which it lacks.
+//! Two-step resync of Apache ZooKeeper learners whose history has diverged from the leader's.
 //!
-//! Such a learner keeps what it was told to forget: in a snapshot when its log is cut, in its log when it gets an image. A later start, or its time
-//! as a leader, brings that back. So it is synchronised twice, with a connection for each: first its log is cut, then it gets an image. Until it can
-//! be spared it takes part as it is. Our own learners forget everything at once.
+//! An Apache learner keeps discarded transactions in its snapshots after a TRUNC, and in its log
+//! after a SNAP. They can reappear when it restarts or becomes leader. The leader therefore syncs
+//! it twice, on separate connections: first with TRUNC, then with SNAP. While the quorum depends on
+//! that learner, the resync is deferred and it takes part normally. `zk-zab` learners discard
+//! everything in one step and do not need this.
 
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
@@ -13,9 +15,9 @@ use super::{Leader, Stage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PendingResync {
-    /// Its log has to be cut behind this one.
+    /// The learner's log must be truncated after this zxid.
     Truncate(Zxid),
-    /// It has to get an image, whatever it says.
+    /// The learner must be sent a SNAP, regardless of the zxid it reports.
     Snapshot,
 }
 
@@ -26,14 +28,16 @@ impl Leader {
         }
     }
 
-    /// A learner has something that is not ours, behind this transaction. Whether it is synchronised as others are.
+    /// Handles a learner whose history diverges after `common_zxid`.
+    ///
+    /// Returns whether the normal sync should proceed.
     pub(super) fn on_learner_diverged(
         &mut self,
         core: &mut Core,
         conn_id: QuorumConnId,
         common_zxid: Zxid,
     ) -> bool {
-        // H8
+        // H8: only Apache learners need the two-step resync.
         if self.learners[&conn_id].has_extensions {
             return true;
         }
@@ -45,7 +49,7 @@ impl Leader {
         true
     }
 
-    /// Cuts the learner's log, and nothing else.
+    /// Sends TRUNC and disconnects the learner, scheduling a SNAP for its next connection.
     pub(super) fn truncate_learner_log(
         &mut self,
         core: &mut Core,
@@ -57,7 +61,7 @@ impl Leader {
         self.disconnect(core, conn_id);
     }
 
-    /// Whether a quorum has all that is committed without this learner.
+    /// Returns whether a quorum has all committed transactions without counting this learner.
     pub(super) fn has_quorum_without(&self, core: &Core, conn_id: QuorumConnId) -> bool {
         let caught_up_sid = |(other, learner): (&QuorumConnId, &LearnerHandler)| {
             let is_other = *other != conn_id && learner.state == LearnerState::Serving;
@@ -68,7 +72,7 @@ impl Leader {
         self.stage == Stage::Broadcasting && core.quorum.is_quorum(is_caught_up)
     }
 
-    /// Sends away those that can be spared now.
+    /// Disconnects learners with a pending resync once the quorum no longer depends on them.
     pub(super) fn disconnect_learners_to_resync(&mut self, core: &mut Core) {
         for conn_id in self.conn_ids_where(|state| state == LearnerState::Serving) {
             let id = self.learners[&conn_id].id;
