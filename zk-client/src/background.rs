@@ -1,4 +1,4 @@
-//! Errors of what runs in the background, where no caller is there to get them: to the log, and to whoever listens.
+//! Reporting of errors from background tasks, which have no caller to return them to.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -7,8 +7,11 @@ use crate::client::Client;
 use crate::listeners::{BackgroundError, BackgroundErrors};
 
 impl Client {
-    /// Errors of what runs in the background, such as a delete that the server refuses, or a node that a recipe cannot keep. They are in the log, too;
-    /// this is for services that count them or raise an alarm.
+    /// Returns a stream of errors from background tasks.
+    ///
+    /// Examples are a background delete that the server rejects, or a node that a recipe fails to
+    /// maintain. These errors are always logged; subscribe if you also want to count them or alert
+    /// on them.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -17,20 +20,24 @@ impl Client {
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # client.create("/app/config", "on").with_parents().await?;
     /// let mut errors = client.background_errors();
-    /// client.delete_in_background(zk_client::zpath!("/app")); // it has a child
+    /// client.delete_in_background(zk_client::zpath!("/app")); // Fails: `/app` has a child.
     /// let error = errors.next().await.ok_or("the client is closed")?;
-    /// assert_eq!(error.context, "a background delete is given up");
+    /// eprintln!("background task failed: {error}");
     /// # Ok(()) }
     /// ```
     ///
-    /// All clones and views of a client have the same errors. Each call returns a stream of its own, with what happens from now on. Up to 256 errors
-    /// wait for a slow reader; further ones are only in the log. The stream ends with the client.
+    /// All clones and views of a client share the same errors. Each call returns an independent
+    /// stream of the errors reported after that call. Up to 256 errors are buffered for a slow
+    /// reader; any more are only logged. The stream ends when the client is closed or dropped.
     #[doc(alias("UnhandledErrorListener", "getUnhandledErrorListenable"))]
     pub fn background_errors(&self) -> BackgroundErrors {
         self.listeners().subscribe()
     }
 
-    /// Writes an error to the log and gives it to all who [listen](Self::background_errors). For recipes, and for background work of your own.
+    /// Logs an error and publishes it to all [`background_errors`](Self::background_errors)
+    /// streams.
+    ///
+    /// Recipes use this to report failures, and your own background tasks can too.
     pub fn report_background_error(
         &self,
         context: &'static str,

@@ -1,5 +1,6 @@
-//! Options of a client, each with its default and the reason for it, and the start of the session's task. It must not know what the
-//! core does with them.
+//! Client configuration and startup of the session task.
+//!
+//! This module only passes options to the session core; it does not interpret them.
 
 use std::fmt;
 use std::io;
@@ -37,33 +38,38 @@ use crate::servers::ServerList;
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
 
-/// Curator's defaults.
+/// The default session and connection timeouts match Curator's.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Servers do not bound their answers; a node of the default limit fits many times, and so does a long list of children.
+/// Servers do not limit reply size. This leaves ample room for a node of the default maximum size
+/// or a long list of children.
 const DEFAULT_MAX_REPLY_BYTES: usize = 64 << 20;
-/// How much longer an answer may be than the request that wrote what it shows: its header and a node's metadata.
+/// Headroom for the reply header and `Stat`, which can make a read reply larger than the request
+/// that wrote the data.
 const REPLY_OVERHEAD_BYTES: usize = 1024;
-/// No frame can be longer.
+/// The largest frame length that the protocol can encode.
 const MAX_FRAME_BYTES: usize = i32::MAX as usize;
-/// Enough to keep any connection busy; a full lane makes callers wait.
+/// Enough to saturate any connection. Beyond this, the request queue fills up and applies
+/// backpressure to callers.
 const DEFAULT_MAX_IN_FLIGHT: usize = 4096;
 const REQUEST_QUEUE_CAPACITY: usize = 1024;
-/// Spreads the clients of one server that went away, and is not felt.
+/// Staggers reconnects after a server failure without adding a noticeable delay.
 const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
-/// What happens after a session is lost.
+/// The client's behavior after its session expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExpiryPolicy {
-    /// The client opens a new session by itself, as Curator does. The watches, ephemeral nodes and locks of the old one
-    /// are gone; the session id tells the two apart.
+    /// Open a new session automatically, as Curator does.
+    ///
+    /// The old session's watches, ephemeral nodes and locks are gone. The new session has a
+    /// different session id.
     NewSession,
-    /// The client ends: all its requests fail from then on, as with ZooKeeper's own client.
+    /// Close the client and fail all further requests, as Apache ZooKeeper's client does.
     Close,
 }
 
-/// Options of a [`Client`]. From [`Client::builder`].
+/// A builder for a [`Client`] with custom options, created by [`Client::builder`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -81,7 +87,7 @@ pub enum ExpiryPolicy {
 /// # client.close().await?;
 /// # Ok(()) }
 /// ```
-#[must_use = "a builder does nothing until it is connected"]
+#[must_use = "a builder does nothing until you call `connect` or `start`"]
 #[doc(alias("CuratorFrameworkFactory", "ZKClientConfig"))]
 pub struct ClientBuilder {
     connect_string: ConnectString,
@@ -104,9 +110,9 @@ pub struct ClientBuilder {
 
 impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Credentials hide themselves.
+        // `Secret` redacts the credentials.
         f.debug_struct("ClientBuilder")
-            .field("hosts", &self.connect_string)
+            .field("connect_string", &self.connect_string)
             .field("session_timeout", &self.session_timeout)
             .field("allow_read_only", &self.allow_read_only)
             .field("quorum_heartbeat", &self.quorum_heartbeat)
@@ -118,10 +124,12 @@ impl fmt::Debug for ClientBuilder {
 }
 
 impl Client {
-    /// Connects with the defaults of [`ClientBuilder`]: `host[:port][,host[:port]...][/chroot]`.
+    /// Connects to ZooKeeper with the default [`ClientBuilder`] options.
     ///
-    /// The port is 2181 unless given. An IPv6 address with a port stands in brackets: `[::1]:2181`. The chroot counts for
-    /// all hosts; it stands behind the last, or the same behind each.
+    /// `hosts` is a connect string of the form `host[:port][,host[:port]...][/chroot]`. The port
+    /// defaults to 2181. Put an IPv6 address in brackets when giving a port: `[::1]:2181`. The
+    /// chroot applies to all hosts; write it once after the last host, or repeat the same chroot
+    /// after each one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -137,21 +145,24 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`ClientBuilder::connect`].
+    /// Fails if the connect string is malformed, or for any reason listed under
+    /// [`ClientBuilder::connect`].
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is left behind but, maybe, a session that closes itself.
+    /// Cancel safe. If a session was already established, it is closed in the background.
     #[doc(alias = "newClient")]
     pub async fn connect(hosts: impl AsRef<str>) -> Result<Self, Error> {
         Self::builder(hosts)?.connect().await
     }
 
-    /// Options before connecting. The connect string is that of [`connect`](Self::connect).
+    /// Returns a builder for configuring a client before it connects.
+    ///
+    /// See [`connect`](Self::connect) for the format of the connect string.
     ///
     /// # Errors
     ///
-    /// The connect string is malformed; the error says how to write it.
+    /// Fails if the connect string is malformed. The error message shows the expected format.
     pub fn builder(hosts: impl AsRef<str>) -> Result<ClientBuilder, Error> {
         ClientBuilder::new(hosts.as_ref())
     }
@@ -179,56 +190,65 @@ impl ClientBuilder {
         })
     }
 
-    /// The servers of the connect string, in its order.
+    /// Returns the servers in the connect string, in the order given.
     pub fn hosts(&self) -> &[Host] {
         &self.connect_string.hosts
     }
 
-    /// The chroot of the connect string; `/` if it has none.
+    /// Returns the chroot in the connect string, or `/` if there is none.
     pub fn chroot(&self) -> ZPath<'_> {
         self.connect_string.chroot.as_path()
     }
 
-    /// How long the servers keep the session when they hear nothing from the client: by default 60 seconds. From 1 ms to
-    /// 24 days. The server may choose another value, which then applies; Apache ZooKeeper allows 2 to 20 of its ticks.
+    /// Sets the session timeout to request. Defaults to 60 seconds.
+    ///
+    /// The ensemble expires the session if it receives nothing from the client for this long. The
+    /// value must be between 1 ms and 24 days. The server may negotiate a different timeout, which
+    /// then applies; Apache ZooKeeper allows 2 to 20 times its `tickTime`.
     #[doc(alias = "sessionTimeoutMs")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
         self
     }
 
-    /// How long to wait for a connection: by default 15 seconds. This is Curator's connection timeout.
+    /// Sets how long to wait for a connection. Defaults to 15 seconds, as in Curator.
     ///
-    /// [`connect`](Self::connect) waits so long for the first connection, and each request for the next one if there is
-    /// none. Then the request fails with [`Unreachable`](ErrorKind::Unreachable), as not done, and all requests that wait
-    /// behind it fail with it, so that no later write is done without an earlier one. With a [retry
-    /// policy](Client::with_retry) each attempt waits anew. If a session ends, its waiting requests wait for the next
-    /// session.
+    /// The timeout applies to the first connection in [`connect`](Self::connect), and to any
+    /// request made while the client is disconnected. When it elapses, the request fails with
+    /// [`Unreachable`](ErrorKind::Unreachable) without taking effect. All requests queued after it
+    /// fail too, so that a later write is never applied without an earlier one. With a [retry
+    /// policy](Client::with_retry), each attempt gets the full timeout. If the session expires,
+    /// queued requests wait for the next session.
     ///
-    /// `Duration::MAX` waits for ever. With `Duration::ZERO` requests fail at once without a connection; use
-    /// [`start`](Self::start) then, because [`connect`](Self::connect) would fail at once too.
+    /// `Duration::MAX` waits forever. `Duration::ZERO` makes requests fail immediately while
+    /// disconnected; use it with [`start`](Self::start), because [`connect`](Self::connect) would
+    /// also fail immediately.
     #[doc(alias = "connectionTimeoutMs")]
     pub fn connection_timeout(mut self, timeout: Duration) -> Self {
         self.connection_timeout = timeout;
         self
     }
 
-    /// How operations are repeated that failed for a reason that passes, as [`Client::with_retry`] says. Unless said otherwise the
-    /// client repeats what is safe for everybody: see [the page on retries](crate::retry#by-default).
+    /// Sets the retry policy for operations that fail with a transient error.
+    ///
+    /// See [`Client::with_retry`] for details. [By default](crate::retry#by-default), the client
+    /// retries only operations that are always safe to retry.
     #[doc(alias("retryPolicy", "command_retry", "connection_retry"))]
     pub fn retry(mut self, retry: impl Into<Retry>) -> Self {
         self.retries = RetryMode::Policy(retry.into());
         self
     }
 
-    /// The first error of each operation is final.
+    /// Disables retries, so that each operation returns the first error it encounters.
     pub fn without_retries(mut self) -> Self {
         self.retries = RetryMode::Off;
         self
     }
 
-    /// Accepts servers that are cut off from their ensemble and serve reads only. Off by default, because their data may
-    /// be old. The client goes on looking for a server that accepts writes.
+    /// Sets whether the client may connect to read-only servers. Disabled by default.
+    ///
+    /// A read-only server is partitioned from its quorum and may serve stale data. While connected
+    /// to one, the client keeps looking for a read-write server.
     #[doc(alias("canBeReadOnly", "read_only"))]
     pub fn allow_read_only(mut self, allow: bool) -> Self {
         self.allow_read_only = allow;
@@ -247,90 +267,112 @@ impl ClientBuilder {
         self
     }
 
-    /// What happens after the session is lost: by default the client opens a new one.
+    /// Sets what happens when the session expires. By default, the client opens a new session.
     pub fn on_expiry(mut self, policy: ExpiryPolicy) -> Self {
         self.expiry = policy;
         self
     }
 
-    /// Credentials to send at the start of every connection, as [`Client::add_auth`].
+    /// Adds credentials to send at the start of every connection. See [`Client::add_auth`].
     #[doc(alias("authorization", "auth_data"))]
     pub fn auth(mut self, scheme: impl Into<String>, auth: impl Into<Bytes>) -> Self {
         self.credentials.push((scheme.into(), auth.into().into()));
         self
     }
 
-    /// The longest request to send, in bytes: by default 1,048,575, the default limit of servers. A server closes the
-    /// connection on a longer request, without an answer, and all requests on that connection fail. So a longer request
-    /// fails here instead, with [`RequestTooLarge`](ErrorKind::RequestTooLarge), and is not sent. Path, data, access list
-    /// and all operations of a transaction count.
+    /// Sets the maximum request size in bytes. Defaults to 1,048,575, the servers' default limit.
     ///
-    /// Set it no higher than `jute.maxbuffer` of every server, and of Java clients that read the same nodes.
+    /// A server that receives an oversized request closes the connection without replying, which
+    /// fails every request on that connection. The client therefore rejects such a request locally
+    /// with [`RequestTooLarge`](ErrorKind::RequestTooLarge). The size includes the path, data and
+    /// ACL, and all operations of a multi.
+    ///
+    /// Keep this at or below `jute.maxbuffer` on every server and on any Java client that reads the
+    /// same nodes.
     #[doc(alias = "jute.maxbuffer")]
     pub fn max_request_bytes(mut self, bytes: usize) -> Self {
         self.max_request_bytes = bytes;
         self
     }
 
-    /// The longest answer to accept, in bytes: by default 64 MiB, and always at least a kilobyte more than the [longest
-    /// request](Self::max_request_bytes), so that the client can read what it writes. Servers do not limit their answers,
-    /// such as a list of children. A longer answer is skipped without taking memory, and its request fails with
+    /// Sets the maximum reply size in bytes. Defaults to 64 MiB.
+    ///
+    /// Servers do not limit the size of replies, such as a list of children. The client discards an
+    /// oversized reply without buffering it and fails the request with
     /// [`ReplyTooLarge`](ErrorKind::ReplyTooLarge).
+    ///
+    /// The effective limit is always at least 1 KiB above
+    /// [`max_request_bytes`](Self::max_request_bytes), so that the client can read back anything it
+    /// writes.
     #[doc(alias = "jute.maxbuffer")]
     pub fn max_reply_bytes(mut self, bytes: usize) -> Self {
         self.max_reply_bytes = bytes;
         self
     }
 
-    /// How many requests may be sent and not answered yet: by default 4096. Further requests wait.
+    /// Sets the maximum number of in-flight requests. Defaults to 4096.
+    ///
+    /// Additional requests wait until earlier ones complete.
     pub fn max_in_flight(mut self, requests: usize) -> Self {
         self.max_in_flight = requests;
         self
     }
 
-    /// The longest wait before the first attempt to connect again after a lost connection: by default 100 ms. The wait is
-    /// random, so that the clients of a server that failed do not all come back at the same moment. With tens of
-    /// thousands of clients, choose a longer one. Later attempts wait longer, up to five seconds after all hosts were
-    /// tried.
+    /// Sets the maximum random delay before the first reconnect attempt. Defaults to 100 ms.
+    ///
+    /// The jitter keeps the clients of a failed server from all reconnecting at once. Increase it
+    /// if you run tens of thousands of clients. Later attempts back off further, up to five seconds
+    /// once every host has been tried.
     pub fn reconnect_jitter(mut self, max_jitter: Duration) -> Self {
         self.reconnect_jitter = max_jitter;
         self
     }
 
-    /// Takes the list of servers from the ensemble itself, as soon as there is a connection, and whenever members join it or leave it. The connect string
-    /// then only has to name one that is there when the program starts: name several. [`Client::update_hosts`] says what a new list does.
+    /// Sets whether the client keeps its server list in sync with the ensemble configuration.
+    ///
+    /// If enabled, the client reads the list from the ensemble as soon as it connects and again
+    /// whenever the membership changes. The connect string then needs only one server that is
+    /// reachable at startup, though it is safer to list several. See [`Client::update_hosts`] for
+    /// how a new list affects the connection.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let ensemble = zk_server_lite::ZkEnsemble::start(3).await?;
-    /// # let hosts = ensemble.member(0).expect("it runs").connect_string();
-    /// // `hosts` names one of three members, such as "zk1:2181".
+    /// # let hosts = ensemble.member(0).expect("member 0 is running").connect_string();
+    /// // `hosts` lists only one of the three servers, such as "zk1:2181".
     /// let client = zk_client::Client::builder(hosts)?.follow_ensemble(true).connect().await?;
-    /// // `connect` does not wait for the list. A test that kills the member does.
+    /// // `connect` does not wait for the server list. Wait for it before stopping that server.
     /// while client.hosts().len() < 3 {
     ///     client.sync("/").await?;
     /// }
     /// # Ok(()) }
     /// ```
     ///
-    /// Off by default, where Curator does this: the ensemble's configuration has the addresses that its members know each other by, and clients behind
-    /// a port that is forwarded, or outside of the members' network, cannot use them. It changes nothing on a server that is no member of an ensemble,
-    /// or if the configuration names no addresses for clients, as where `clientPort` has a line of its own in `zoo.cfg`, or a member is `0.0.0.0`. Members
-    /// whose files name each other in different ways are each heard once.
+    /// Unlike in Curator, this is disabled by default. The configuration contains the addresses
+    /// that the servers use among themselves, which may be unreachable for clients that use port
+    /// forwarding or run in another network.
+    ///
+    /// The option has no effect with a standalone server, or if the configuration has no usable
+    /// client addresses. That is the case when `clientPort` is a separate setting in `zoo.cfg`, or
+    /// when a server is listed as `0.0.0.0`. If the servers' configurations disagree about each
+    /// other's names, each distinct list is applied only once.
     #[doc(alias("ensembleTracker", "EnsembleProvider", "EnsembleTracker"))]
     pub fn follow_ensemble(mut self, follow: bool) -> Self {
         self.follow_ensemble = follow;
         self
     }
 
-    /// Runs the session on a thread of its own, with a small runtime, as the clients of Java do. Then the session lives on while the
-    /// threads of the program's runtime are blocked. By default it is a task on the runtime on which the client is started, which is
-    /// enough for programs that move their blocking work to [`spawn_blocking`](tokio::task::spawn_blocking).
+    /// Runs the session on a dedicated thread with its own small runtime, like the Java client.
     ///
-    /// The price is a thread for each session, and that each request and each answer passes from one thread to another, which makes
-    /// small requests slower. In all else it is the same: the session still ends with the runtime on which the client was started.
-    /// A [`connector`](Self::connector) is called on the new thread.
+    /// This keeps the session alive even while the application's runtime threads are blocked. By
+    /// default the session runs as a task on the runtime that starts the client, which is
+    /// sufficient if blocking work goes through [`spawn_blocking`](tokio::task::spawn_blocking).
+    ///
+    /// The cost is one thread per session and a thread handoff for every request and reply, which
+    /// slows down small requests. Behavior is otherwise unchanged: the session still closes when
+    /// the runtime that started the client shuts down. A custom [`connector`](Self::connector) is
+    /// called on the dedicated thread.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -342,24 +384,29 @@ impl ClientBuilder {
     /// # Ok(()) }
     /// ```
     ///
-    /// The thread has its own clock, so [`start`](Self::start) refuses this while tokio's time is paused.
+    /// The dedicated thread has its own clock, so [`start`](Self::start) fails if this option is
+    /// set while tokio's time is paused.
     #[doc(alias("SendThread", "EventThread"))]
     pub fn dedicated_thread(mut self) -> Self {
         self.dedicated_thread = true;
         self
     }
 
-    /// Fixes the order in which hosts are tried, and the random waits, for tests. By default both are random, so that
-    /// clients spread over the servers.
+    /// Seeds the random number generator, for reproducible tests.
+    ///
+    /// The seed determines the order in which hosts are tried and the reconnect delays. By default
+    /// both are random, which spreads clients across the servers.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// Connects with TLS, to the ports that servers have for it (`secureClientPort`). With the cargo feature `rustls`.
+    /// Connects over TLS. Requires the `rustls` feature.
     ///
-    /// The configuration says whom to trust, and who the client is: a server asks for its certificate unless it has `ssl.clientAuth=none`. The
-    /// server's certificate must name the host as the connect string does, in its `subjectAltName`. `zk_client::rustls` is the crate whose types these are.
+    /// The connect string must use the servers' TLS ports (`secureClientPort`). `config` supplies
+    /// the trusted CAs and the client certificate, which servers require unless they set
+    /// `ssl.clientAuth=none`. The server certificate's `subjectAltName` must match the host in the
+    /// connect string. The rustls types are re-exported as `zk_client::rustls`.
     ///
     /// ```no_run
     /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
@@ -368,21 +415,24 @@ impl ClientBuilder {
     /// use zk_client::rustls::pki_types::{CertificateDer, PrivateKeyDer};
     /// use zk_client::rustls::{ClientConfig, RootCertStore};
     ///
-    /// let mut trusted = RootCertStore::empty();
-    /// trusted.add_identity(CertificateDer::from_pem_file("ca.pem")?)?;
+    /// let mut roots = RootCertStore::empty();
+    /// roots.add(CertificateDer::from_pem_file("ca.pem")?)?;
     /// let chain = CertificateDer::pem_file_iter("client.pem")?.collect::<Result<_, _>>()?;
     /// let key = PrivateKeyDer::from_pem_file("client.pem")?;
-    /// // The provider of cryptography is the one that the program has installed, or the only one among its crates.
-    /// let config = ClientConfig::builder().with_root_certificates(trusted).with_client_auth_cert(chain, key)?;
+    /// // Uses the process-wide default crypto provider, or the only one compiled in.
+    /// let config = ClientConfig::builder()
+    ///     .with_root_certificates(roots)
+    ///     .with_client_auth_cert(chain, key)?;
     ///
     /// let client = Client::builder("zk1.example.com:2281")?.tls(config).connect().await?;
     /// # client.close().await?;
     /// # Ok(()) }
     /// ```
     ///
-    /// This takes the place of a [`connector`](Self::connector) that was set before.
+    /// This replaces any previously set [`connector`](Self::connector).
     ///
-    /// An ensemble names its ports without TLS. So [`follow_ensemble`](Self::follow_ensemble) needs servers that take TLS on those, too
+    /// The ensemble configuration lists only plaintext ports. To combine TLS with
+    /// [`follow_ensemble`](Self::follow_ensemble), the servers must also accept TLS on those ports
     /// (`client.portUnification=true`).
     #[cfg(feature = "rustls")]
     #[doc(alias("secureClientPort", "zookeeper.client.secure"))]
@@ -391,9 +441,12 @@ impl ClientBuilder {
         self
     }
 
-    /// Opens the byte stream to a server in place of TCP, and of TLS: for a proxy, or a server in the same process. The function
-    /// is called for every attempt to connect, with a host of the connect string. An attempt that takes longer than the
-    /// session timeout divided by the number of hosts is dropped.
+    /// Sets a custom function for opening connections, replacing the built-in TCP and TLS
+    /// transports.
+    ///
+    /// Use this to connect through a proxy or to an in-process server. The function is called for
+    /// every connection attempt with a host from the connect string. An attempt is canceled if it
+    /// takes longer than the session timeout divided by the number of hosts.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -423,7 +476,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Opens a connection to a server, as those of the client's sessions are, and begins no session on it: for ZooKeeper's four-letter words.
+    /// Opens a raw connection to `host`, without a session, for sending four-letter words.
+    ///
+    /// The connection uses the same transport that a client from this builder would use.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -435,21 +490,22 @@ impl ClientBuilder {
     /// let builder = zk_client::Client::builder(hosts)?;
     /// let mut connection = builder.open(&builder.hosts()[0]).await?;
     /// connection.write_all(b"srvr").await?;
-    /// let mut answer = String::new();
-    /// connection.read_to_string(&mut answer).await?;
-    /// assert!(answer.contains("Mode: standalone"));
+    /// let mut response = String::new();
+    /// connection.read_to_string(&mut response).await?;
+    /// assert!(response.contains("Mode: standalone"));
     /// # Ok(()) }
     /// ```
     ///
-    /// With TLS, an answer that somebody has cut short looks like a whole one.
+    /// Even over TLS, a truncated response cannot be distinguished from a complete one.
     ///
     /// # Errors
     ///
-    /// Nobody takes the connection within the [patience](Self::connection_timeout), or not with the TLS that this asks for.
+    /// Fails if the connection cannot be established within the [connection
+    /// timeout](Self::connection_timeout), or if the TLS handshake fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: the connection is closed.
+    /// Cancel safe. Dropping the future closes the connection.
     #[doc(alias("four letter words", "4lw"))]
     pub async fn open(&self, host: &Host) -> io::Result<Box<dyn Transport>> {
         let connecting = self
@@ -465,17 +521,19 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// [`Unreachable`](ErrorKind::Unreachable), with what was tried, when no server took the session within the
-    /// [patience](Self::connection_timeout); [`AuthFailed`](ErrorKind::AuthFailed) when one refused the credentials; as
-    /// [`start`](Self::start).
+    /// * [`Unreachable`](ErrorKind::Unreachable) if no session was established within the
+    ///   [connection timeout](Self::connection_timeout). The error describes the last attempt for
+    ///   each host.
+    /// * [`AuthFailed`](ErrorKind::AuthFailed) if a server rejected the credentials.
+    /// * Any error from [`start`](Self::start).
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is left behind but, maybe, a session that closes itself.
+    /// Cancel safe. If a session was already established, it is closed in the background.
     #[doc(alias = "blockUntilConnected")]
     pub async fn connect(self) -> Result<Client, Error> {
         let timeout = self.connection_timeout;
@@ -495,17 +553,18 @@ impl ClientBuilder {
         }
     }
 
-    /// Starts the client without waiting for a connection: requests wait for one, as long as the
-    /// [patience](Self::connection_timeout) lasts.
+    /// Starts the client without waiting for a connection.
+    ///
+    /// Requests wait for a connection for up to the [connection timeout](Self::connection_timeout).
     ///
     /// # Errors
     ///
-    /// A session timeout of nothing, or beyond what the protocol can say; credentials that are too long to be sent; no
-    /// [thread](Self::dedicated_thread) to be had.
+    /// Fails if the session timeout is out of range, if the credentials exceed the request size
+    /// limit, or if the [dedicated thread](Self::dedicated_thread) cannot be started.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn start(self) -> Result<Client, Error> {
         let timeout_ms = i32::try_from(self.session_timeout.as_millis())
             .ok()
@@ -513,13 +572,14 @@ impl ClientBuilder {
             .ok_or_else(|| {
                 let timeout = self.session_timeout;
                 invalid_config(&*format!(
-                    "a session timeout is 1 ms to 24 days, not {timeout:?}"
+                    "session timeout must be between 1 ms and 24 days, got {timeout:?}"
                 ))
             })?;
         let dedicated_thread = if self.dedicated_thread {
             if time_is_paused() {
                 return Err(invalid_config(
-                    "tokio's time is paused, which a client on a thread of its own cannot see; leave out own_thread()",
+                    "cannot use a dedicated thread while tokio's time is paused, because the \
+                     thread has its own clock; remove the call to dedicated_thread()",
                 ));
             }
             Some(DedicatedThread::new().map_err(invalid_config)?)
@@ -557,8 +617,9 @@ impl ClientBuilder {
         let hosts: Arc<[Host]> = self.connect_string.hosts.into();
         let origin = Instant::now();
         let (request_queue, requests) = request_channel(REQUEST_QUEUE_CAPACITY);
-        // Unbounded, because `Drop` cannot wait: an entry for each watch that is given up, each close, and each connect that
-        // ran out of patience. The task waits for nothing before it takes them.
+        // Unbounded because `Drop` cannot wait. It carries one message per dropped watch, close
+        // call and timed-out connect, and the session task always drains it without waiting on
+        // anything else.
         let (control, control_receiver) = mpsc::unbounded_channel();
         let (states_sender, states) = watch::channel(StateHistory::new());
         let liveness = Arc::new(Liveness::new(origin));
@@ -627,7 +688,7 @@ impl ClientBuilder {
                 biased;
                 () = worker => {}
                 () = ensemble_tracker => {}
-                // A client that is over deletes nothing more, even if handles stay.
+                // Stop background deletes once the session task exits, even if handles remain.
                 _ = done => {}
             }
             if let Some(client) = weak_client.upgrade() {
@@ -650,7 +711,6 @@ impl ClientBuilder {
     }
 }
 
-/// No client, and why.
 fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     let kind = ErrorKind::InvalidRequest(cause.into().into());
     Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone)

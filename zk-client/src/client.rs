@@ -1,6 +1,6 @@
-//! The handle: a way into the session's task, and the view through which its user sees the tree.
+//! The `Client` handle: a channel to the session task plus a view of the data tree.
 //!
-//! Operations are in `ops`; it must not know sockets or the protocol.
+//! The operations are implemented in `ops`. This module has no socket or protocol logic.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -28,7 +28,9 @@ use crate::servers::ServerList;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
 
-/// A session with ZooKeeper. A client is cheap to clone; all clones, and all views made of them, share one session.
+/// A handle to a ZooKeeper session.
+///
+/// Cloning is cheap. All clones, and all views derived from them, share one session.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -43,65 +45,74 @@ use crate::view::View;
 /// # Ok(()) }
 /// ```
 ///
-/// When the last clone is dropped, a task closes the session at the server, for which it has a second.
-/// [`close`](Self::close) has more time, and says whether it worked.
+/// Dropping the last clone closes the session in the background, with a one-second timeout.
+/// [`close`](Self::close) allows more time and reports whether it succeeded.
 ///
-/// # Ending without `close`
+/// # Exiting without `close`
 ///
-/// When a runtime ends, as it does when `main` returns or panics, the session is closed at the server, after all requests
-/// that were submitted before. So the next process need not wait for the locks of this one. If answers are outstanding,
-/// this takes up to a tenth of a second, for all clients of the process together. From then on the state is
-/// [`Closed`](SessionState::Closed). If a thread still works under a lock, the session is closed when that [use of the
-/// session](Self::session_guard) ends.
+/// When the runtime shuts down, for example because `main` returns or panics, the client closes the
+/// session after all previously submitted requests. Other processes therefore don't have to wait
+/// for this one's locks to time out. If replies are outstanding, this delays shutdown by up to 100
+/// ms in total across all clients in the process. The state then becomes
+/// [`Closed`](SessionState::Closed). If another thread is still working under a lock, the session
+/// is closed when its [session guard](Self::session_guard) is dropped.
 ///
-/// In these cases the session and its ephemeral nodes stay until the session timeout. Call `close` before where that
-/// matters:
+/// In the following cases, the session and its ephemeral nodes remain until the session times out.
+/// Call `close` first if that matters.
 ///
-/// * The process is killed, by SIGKILL or by a signal that it does not handle. SIGTERM and SIGINT (Ctrl-C) end a process
-///   at once unless it handles them, with `tokio::signal` for example.
-/// * The process calls [`std::process::exit`], or aborts. With `panic = "abort"` in the Cargo profile it aborts at every
-///   panic.
-/// * The runtime is never dropped, because it is in a `static` for example, or it is [shut down in the
-///   background](tokio::runtime::Runtime::shutdown_background) just before the process ends.
-/// * The client has no connection at that moment, or its socket takes no more data.
-/// * Its connections are with TLS, or of a connector of yours, and a thread that works under a lock outlives the runtime.
+/// * The process is killed by SIGKILL or an unhandled signal. SIGTERM and SIGINT (Ctrl-C) terminate
+///   a process immediately unless it handles them, for example with `tokio::signal`.
+/// * The process calls [`std::process::exit`] or aborts. With `panic = "abort"` in the Cargo
+///   profile, every panic aborts.
+/// * The runtime is never dropped (for example, because it is in a `static`), or is [shut down in
+///   the background](tokio::runtime::Runtime::shutdown_background) just before the process exits.
+/// * The client is disconnected at that moment, or its socket's send buffer is full.
+/// * The client uses TLS or a custom connector, and a thread working under a lock outlives the
+///   runtime.
 ///
-/// # Requests and lost connections
+/// # Request ordering and connection loss
 ///
-/// Requests are sent in the order in which they are first polled, and answered in that order. A request whose future is
-/// dropped before it was sent is not sent. When the connection is lost:
+/// Requests are sent in the order in which their futures are first polled, and replies arrive in
+/// the same order. Dropping a future before its request is sent cancels the request. When the
+/// connection is lost:
 ///
-/// * Reads that were sent are [repeated](crate::retry#by-default) on the next connection. So are writes that say that they
-///   may happen twice (`protected`, `idempotent`). These can happen after later writes, and without earlier ones: await a
-///   write before you send one that depends on it.
-/// * Other writes that were sent fail with [`ConnectionLost`](ErrorKind::ConnectionLost) and an unknown outcome: only the
-///   caller can say whether they may be done twice. Writes that waited behind them fail with the same error, as not done.
-///   So if one of these writes was done, all earlier ones that were sent on its connection were done too.
-/// * Requests that were not sent wait for the next connection, in the next session if this one ends. After 15 seconds
-///   ([`connection_timeout`](crate::ClientBuilder::connection_timeout)) they fail with
-///   [`Unreachable`](ErrorKind::Unreachable), as not done. Use [`with_session`](Self::with_session) for what must not
-///   happen in another session.
+/// * In-flight reads are [retried](crate::retry#by-default) on the next connection, as are writes
+///   marked `protected` or `idempotent`. A retried write can be applied after later writes, or even
+///   though earlier ones failed, so await a write before sending another that depends on it.
+/// * Other in-flight writes fail with [`ConnectionLost`](ErrorKind::ConnectionLost) and an unknown
+///   outcome, because only the caller knows whether applying them twice is safe. Writes queued
+///   after them fail with the same error and do not take effect. So if one of these writes was
+///   applied, all earlier writes on the same connection were applied too.
+/// * Other unsent requests wait for the next connection, which may belong to a new session. After
+///   the [`connection_timeout`](crate::ClientBuilder::connection_timeout) (15 seconds by default),
+///   they fail with [`Unreachable`](ErrorKind::Unreachable) and do not take effect. Use
+///   [`with_session`](Self::with_session) for requests that must not run in a different session.
 ///
-/// While there is a connection, a request waits as long as the server takes, unless a [`Retry`](crate::retry::Retry) has
-/// a deadline. If a server sends nothing at all for two thirds of the session timeout, not even answers to pings, the
-/// client leaves it for another one.
+/// While the client is connected, requests have no timeout unless a [`Retry`](crate::retry::Retry)
+/// sets a deadline. If the server sends nothing, not even ping replies, for two thirds of the
+/// session timeout, the client fails over to another server.
 ///
-/// A request that is longer than servers accept ([`max_request_bytes`](crate::ClientBuilder::max_request_bytes)) fails
-/// with [`RequestTooLarge`](ErrorKind::RequestTooLarge) and is not sent.
+/// A request larger than [`max_request_bytes`](crate::ClientBuilder::max_request_bytes) fails with
+/// [`RequestTooLarge`](ErrorKind::RequestTooLarge) without being sent.
 ///
-/// # The runtime
+/// # Runtime requirements
 ///
-/// A task on the runtime on which the client was started does all this. If that runtime stands still (because its thread
-/// is blocked, or because nobody drives a `current_thread` runtime), requests from other threads fail with `Unreachable`
-/// after their patience, and sessions that are over by the clock are reported.
+/// The session is driven by a task on the runtime that started the client. If that runtime stalls,
+/// because its thread is blocked or nothing is driving a `current_thread` runtime, requests from
+/// other threads still fail with `Unreachable` after the connection timeout, and session expiry is
+/// still reported based on the clock.
 ///
-/// A blocked thread can also cost the session, with its locks and ephemeral nodes: while the task does not run, the server
-/// hears nothing. That can happen on a runtime with several threads too, although one of them is free, because tokio does not always
-/// move a task, or the wait for sockets, away from a thread that is blocked. Then a warning in the log and
-/// [`loss_reason`](Self::loss_reason) say so. Move work that blocks to [`spawn_blocking`](tokio::task::spawn_blocking), or give the
-/// client a [thread of its own](crate::ClientBuilder::dedicated_thread).
+/// Blocking a runtime thread can also expire the session, along with its locks and ephemeral nodes,
+/// because no pings are sent while the task cannot run. This can happen even on a multi-threaded
+/// runtime with idle workers, since tokio does not always move tasks or I/O polling off a blocked
+/// thread. The client logs a warning in that case, and [`loss_reason`](Self::loss_reason) reports
+/// the stall. Move blocking work to [`spawn_blocking`](tokio::task::spawn_blocking), or run the
+/// client on a [dedicated thread](crate::ClientBuilder::dedicated_thread).
 ///
-/// Received data shares the memory of the connection's read buffer (32 KiB or more). Copy what you keep for long.
+/// # Memory use
+///
+/// Returned data shares its allocation with the connection's read buffer (32 KiB or more). Copy any
+/// data that you keep for a long time.
 #[derive(Clone, Debug)]
 #[doc(alias("ZooKeeper", "CuratorFramework", "KazooClient", "ZooKeeperAdmin"))]
 pub struct Client {
@@ -119,16 +130,15 @@ pub(crate) struct Shared {
     pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
     pub(crate) guards: Arc<GuardRegistry>,
     pub(crate) error_context: ErrorContext,
-    /// How many bytes an answer may have.
     #[cfg(feature = "gzip")]
     pub(crate) max_reply_bytes: usize,
     pub(crate) servers: ServerList,
     pub(crate) listeners: ErrorListeners,
-    /// On which the session's task runs.
+    /// The runtime that runs the session task.
     pub(crate) runtime: Handle,
 }
 
-/// A handle that does not keep the session.
+/// A handle that does not keep the session open.
 #[derive(Debug, Clone)]
 pub(crate) struct WeakClient(Weak<Shared>);
 
@@ -151,21 +161,23 @@ impl Client {
         }
     }
 
-    /// The state of the session at this moment. It asks the clock: a session from which nothing was heard for too long is
-    /// [`Lost`](SessionState::Lost), even if the session's task has not noticed yet.
-    /// [`state_changes`](Self::state_changes) follows the state.
+    /// Returns the current session state.
+    ///
+    /// This checks the clock, so a session that has received nothing for too long is reported as
+    /// [`Lost`](SessionState::Lost) even if the session task has not noticed yet. Use
+    /// [`state_changes`](Self::state_changes) to be notified of changes.
     #[doc(alias("getState", "client_state"))]
     pub fn state(&self) -> SessionState {
         let (state, is_expired) = self.with_state(Liveness::is_expired);
         match state.session_id() {
             Some(session) if is_expired => SessionState::Lost { session },
-            // Without the session's task nobody keeps the session, whatever was last said of it.
+            // The session task has exited, so its last published state is stale.
             Some(_) if self.shared.states.has_changed().is_err() => SessionState::Closed,
             _ => state,
         }
     }
 
-    /// Follows the state: returns a new stream, which yields the present state first and then every change.
+    /// Returns a stream that yields the current session state and then every change.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -187,11 +199,12 @@ impl Client {
         StateChanges::new(self.shared.states.clone(), || self.state())
     }
 
-    /// Returns for how much longer the connection counts as healthy if the server sends nothing
-    /// more. Zero without a connection, and on a read-only server.
+    /// Returns how much longer the connection counts as healthy if the server sends nothing more.
     ///
-    /// The time ends two thirds of the session timeout after the last byte was received, or a
-    /// session timeout after the last answered request was sent, whichever is earlier. A server
+    /// The result is zero while the client is disconnected or connected to a read-only server.
+    ///
+    /// The period ends two thirds of the session timeout after the last byte was received, or one
+    /// session timeout after the last completed request was sent, whichever is earlier. A server
     /// that is partitioned from its quorum keeps replying for a while, so use
     /// [`safe_for`](Self::safe_for) to decide whether a lock is still held.
     pub fn healthy_for(&self) -> Duration {
@@ -206,30 +219,35 @@ impl Client {
         }
     }
 
-    /// Returns the time left until the *safety deadline*, before which the ensemble cannot expire
-    /// the session, and so no other client can take over its locks.
+    /// Returns the time left until the session's *safety deadline*.
     ///
-    /// Only evidence that a quorum has confirmed extends the deadline; replies to pings and reads
-    /// do not. On a session that does not write, it therefore runs down to zero unless a
-    /// [`quorum_heartbeat`](Self::quorum_heartbeat) is held. With one, it stays above a third of
-    /// the session timeout on a healthy connection. It keeps counting down through a lost connection, and is
-    /// zero without a session or while the client closes.
+    /// Before that deadline the ensemble cannot expire the session, so no other client can take
+    /// over its locks.
     ///
-    /// The client replaces an expired session, and this then describes the new one. To guard an
-    /// ephemeral node, call it on a view [`with_session`](Self::with_session) of the node's owner,
-    /// where it stays zero after that session.
+    /// Only activity confirmed by a quorum extends the deadline; replies to pings and reads do not.
+    /// If the session does not write, the remaining time therefore drops to zero unless you hold a
+    /// [`quorum_heartbeat`](Self::quorum_heartbeat), which keeps it above a third of the session
+    /// timeout on a healthy connection. It keeps counting down while the client is disconnected,
+    /// and is zero if there is no session or the client is closing.
     ///
-    /// Stop work under a lock when this reaches zero. [`Lost`](SessionState::Lost) comes later.
+    /// After the client replaces an expired session, the result describes the new session. To guard
+    /// an ephemeral node, call this on a [`with_session`](Self::with_session) view pinned to the
+    /// node's owner, where it stays zero once that session ends.
+    ///
+    /// Stop any work under a lock when this reaches zero. The state changes to
+    /// [`Lost`](SessionState::Lost) only later.
     ///
     /// # Assumptions
     ///
-    /// * The servers' `tickTime` is at most half the negotiated session timeout. They enforce that
-    ///   unless `minSessionTimeout` is lowered.
-    /// * An observer is connected to the leader, not to an `observerMasterPort`.
-    /// * The client's clock is not slower than the servers', and its machine is not suspended.
+    /// * The servers' `tickTime` is at most half the negotiated session timeout. Servers enforce
+    ///   this unless `minSessionTimeout` is lowered.
+    /// * Observers connect directly to the leader, not to an `observerMasterPort`.
+    /// * The client's clock does not run slower than the servers' clocks, and its machine is not
+    ///   suspended.
     /// * No operator or other client closes the session.
     ///
-    /// What must never happen twice also needs a fencing token, checked where it takes effect.
+    /// An action that must never happen twice also needs a fencing token, checked by the resource
+    /// it affects.
     pub fn safe_for(&self) -> Duration {
         let (state, safe) = self.with_state(Liveness::safe_for);
         match (state.session_id(), self.view.pinned_session()) {
@@ -238,10 +256,13 @@ impl Client {
         }
     }
 
-    /// Why this session was lost, or why no server is heard in it, in words for people. `None` if that is not known; also for sessions
-    /// before the one that was lost last.
+    /// Returns a human-readable explanation of why `session` was lost or is getting no replies.
     ///
-    /// It says so if the client itself is the cause: its task could not run, because a thread of the runtime was blocked.
+    /// Returns `None` if the cause is unknown. Only the reason for the most recently lost session
+    /// is retained.
+    ///
+    /// The explanation also covers client-side causes, such as a blocked runtime thread that kept
+    /// the session task from running.
     pub fn loss_reason(&self, session: SessionId) -> Option<Arc<str>> {
         let (recorded, latest) = {
             let states = self.shared.states.borrow();
@@ -257,7 +278,7 @@ impl Client {
         &self.shared
     }
 
-    /// The state with what the clock says of it.
+    /// Returns the session state together with a consistent reading of `Liveness`.
     fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
         read_consistent(
             || self.shared.states.borrow().latest(),
@@ -265,7 +286,9 @@ impl Client {
         )
     }
 
-    /// The id of the present session, or of the last one; 0 before the first. It can change at any moment.
+    /// Returns the id of the current or most recently lost session, or 0 if there is none.
+    ///
+    /// The id changes whenever the client opens a new session, which can happen at any time.
     #[doc(alias("getSessionId", "client_id"))]
     pub fn session_id(&self) -> SessionId {
         match self.shared.states.borrow().latest() {
@@ -276,16 +299,19 @@ impl Client {
         }
     }
 
-    /// The id and the password of the present session; `None` if there is none. Another connection can use them to take
-    /// over the session or to end it, as tests of lost sessions do.
+    /// Returns the id and password of the current session, or `None` if there is no session.
+    ///
+    /// Another connection can use them to take over or close the session, for example to test
+    /// session loss.
     #[doc(alias = "getSessionPasswd")]
     pub fn session_credentials(&self) -> Option<(SessionId, Password)> {
         let credentials = self.shared.credentials.borrow().clone();
         credentials.filter(|_| !self.shared.liveness.is_expired())
     }
 
-    /// Adds credentials to the session, on this connection and on every later one. For the usual scheme they are
-    /// `("digest", "user:password")`.
+    /// Adds credentials to the current connection and all future connections.
+    ///
+    /// For the common `digest` scheme, `auth` is `"user:password"`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -298,16 +324,17 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// * [`AuthFailed`](ErrorKind::AuthFailed): the server refuses them. The client cannot be used any more, as with
-    ///   ZooKeeper's own.
-    /// * [`Unreachable`](ErrorKind::Unreachable): there was no connection for as long as a request waits. The client
-    ///   keeps the credentials.
+    /// * [`AuthFailed`](ErrorKind::AuthFailed) if the server rejects the credentials. As with
+    ///   Apache ZooKeeper's client, the client is unusable afterward.
+    /// * [`Unreachable`](ErrorKind::Unreachable) if no connection was established within the
+    ///   connection timeout. The client keeps the credentials.
     ///
-    /// A lost connection is no error here: the credentials are sent again.
+    /// Connection loss does not fail this call; the credentials are resent after reconnecting.
     ///
     /// # Cancellation
     ///
-    /// Once the future was polled, the client may keep the credentials.
+    /// Once the future has been polled, the client may keep the credentials even if the future is
+    /// dropped.
     #[doc(alias = "addAuthInfo")]
     pub async fn add_auth(
         &self,
@@ -329,30 +356,36 @@ impl Client {
             Some(result) => result
                 .map(drop)
                 .map_err(|error| error.with_op_and_path(OpCode::AUTH, None)),
-            // The runtime was shut down under the task.
+            // The runtime shut down and dropped the session task.
             None => Err(self.closed_error(OpCode::AUTH, None, Outcome::Unknown)),
         }
     }
 
-    /// How long the session outlives its connection: what the server granted, which may be more or less than was
-    /// [asked for](crate::ClientBuilder::session_timeout).
+    /// Returns the negotiated session timeout.
+    ///
+    /// This may be longer or shorter than the [requested
+    /// timeout](crate::ClientBuilder::session_timeout).
     #[doc(alias = "getSessionTimeout")]
     pub fn session_timeout(&self) -> Duration {
         self.shared.liveness.timeout()
     }
 
-    /// Ends the session at the server, after all requests that were submitted before. Its ephemeral nodes and watches go
-    /// with it. The state is [`Closed`](SessionState::Closed) before the server is told. Without a connection the client
-    /// tries to get one. All this takes a third of the session timeout at most. Closing again returns the same result.
+    /// Closes the session, which removes its ephemeral nodes and watches.
+    ///
+    /// The close request is sent after all previously submitted requests. The state changes to
+    /// [`Closed`](SessionState::Closed) before the server is notified. If the client is
+    /// disconnected, it first tries to reconnect. The call takes at most a third of the session
+    /// timeout, and calling it again returns the same result.
     ///
     /// # Errors
     ///
-    /// [`ConnectionLost`](ErrorKind::ConnectionLost) with an unknown outcome: no server has confirmed the end. The client
-    /// is closed all the same, and the session ends by its timeout at the latest.
+    /// Returns [`ConnectionLost`](ErrorKind::ConnectionLost) with an unknown outcome if no server
+    /// acknowledged the close. The client is closed regardless, but the session may remain until it
+    /// times out.
     ///
     /// # Cancellation
     ///
-    /// Once the future was polled, the client closes.
+    /// Once the future has been polled, the client closes even if the future is dropped.
     #[doc(alias = "stop")]
     pub async fn close(&self) -> Result<(), Error> {
         let Shared {
@@ -364,7 +397,7 @@ impl Client {
             self.request_queue().expect_turn();
             tokio::select! {
                 biased;
-                // Nothing is sent: the other end goes when all is over.
+                // No value is ever sent; the session task drops the sender when it finishes.
                 _ = closed => {}
                 () = stalled => {}
             }
@@ -372,27 +405,29 @@ impl Client {
         if liveness.is_close_confirmed() {
             return Ok(());
         }
-        let reason = "no server has confirmed the end of the session, which comes by its timeout at the latest";
+        let reason = "no server acknowledged the close; the session may remain until it times out";
         let lost = Error::connection_lost(OpCode::CLOSE_SESSION, None, Outcome::Unknown);
         Err(lost.with_reason(Some(reason.into())))
     }
 
-    /// Marks the session as used, for example by work under a lock, until the returned value is dropped.
+    /// Returns a guard that keeps the session open through a runtime shutdown.
     ///
-    /// When a runtime ends, the client closes the session at once, so that other processes do not wait for its timeout.
-    /// But work on another thread may go on until its next await point, and no other client may get the lock before. So
-    /// the session is closed when the last use ends. [`close`](Self::close) does not wait for uses.
+    /// When the runtime shuts down, the client normally closes the session immediately so that
+    /// other processes don't have to wait for it to time out. However, work on another thread can
+    /// continue until its next await point, and no other client may acquire its lock before then.
+    /// The client therefore defers the close until the last guard is dropped. An explicit
+    /// [`close`](Self::close) does not wait for guards.
     ///
-    /// The guards of `zk-recipes` call this while they run work.
+    /// The lock guards in `zk-recipes` hold a session guard while they run work.
     pub fn session_guard(&self) -> SessionGuard {
         SessionGuard::new(&self.shared.guards)
     }
 
-    /// The error of somebody who waited that long for a connection.
+    /// Builds the error for a caller whose wait for a connection timed out.
     pub(crate) async fn unreachable_error(&self, waited: Duration) -> ErrorKind {
         let (sender, receiver) = oneshot::channel();
         let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
-        // A task that has ended answers neither.
+        // If the session task has exited, the send fails and the receive below reports it.
         drop(
             self.shared
                 .control
@@ -417,27 +452,25 @@ impl Client {
         &self.shared.servers
     }
 
-    /// Those who want to know what fails in the background.
     pub(crate) fn listeners(&self) -> &ErrorListeners {
         &self.shared.listeners
     }
 
-    /// What the session's task is told at once.
+    /// Returns the channel for control messages, which bypass the request queue.
     pub(crate) fn control(&self) -> &mpsc::UnboundedSender<Control> {
         &self.shared.control
     }
 
-    /// The way to the session's task.
     pub(crate) fn request_queue(&self) -> &RequestSender {
         &self.shared.request_queue
     }
 
-    /// How often requests were lost so far; see [`Liveness::loss_count`].
+    /// Returns how many times requests have been lost. See [`Liveness::loss_count`].
     pub(crate) fn loss_count(&self) -> u64 {
         self.shared.liveness.loss_count()
     }
 
-    /// The error of what the task does not take any more.
+    /// Builds the error for a request submitted after the session task has terminated.
     pub(crate) fn terminated_error(&self, op: OpCode, path: Option<String>) -> Error {
         let kind = match self.shared.states.borrow().latest() {
             SessionState::AuthFailed => ErrorKind::AuthFailed,
@@ -447,7 +480,6 @@ impl Client {
         Error::new(op, path, kind, Outcome::NotDone).permanent()
     }
 
-    /// The error of a client that has ended.
     pub(crate) fn closed_error(&self, op: OpCode, path: Option<String>, outcome: Outcome) -> Error {
         let error = Error::new(op, path, ErrorKind::Closed, outcome).permanent();
         if self.shared.liveness.is_runtime_shut_down() {
@@ -457,12 +489,13 @@ impl Client {
         }
     }
 
-    /// Attempts and time of one call that begins now.
+    /// Returns the retry budget for a call that starts now.
     pub(crate) fn retry_budget(&self) -> RetryBudget {
         self.retry_budget_since(self.view.retries().start_time())
     }
 
-    /// The same for a call whose beginning was [noted](crate::retry::RetryMode::start_time).
+    /// Returns the retry budget for a call with a previously recorded [start
+    /// time](crate::retry::RetryMode::start_time).
     pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
         let Shared {
             runtime, liveness, ..

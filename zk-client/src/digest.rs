@@ -1,15 +1,20 @@
-//! The identity that the `digest` scheme knows a user by. Feature `digest`: the hash brings nine crates.
+//! ACL identities for the `digest` authentication scheme.
+//!
+//! Gated behind the `digest` feature because the hash pulls in nine more crates.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest as _, Sha1};
 use zk_proto::Id;
 
-/// The identity of `user` under the `digest` scheme, as it stands in access control lists:
-/// `user:base64(sha1("user:password"))`, which is what Java's `DigestAuthenticationProvider.generateDigest` makes.
+/// Returns the ACL identity of `user` under the `digest` scheme.
 ///
-/// Whoever then calls [`add_auth("digest", "user:password")`](crate::Client::add_auth) is that user. The hash has no
-/// salt, and both the list and the credentials travel in the clear without TLS.
+/// The id is `user:base64(sha1("user:password"))`, the same as Java's
+/// `DigestAuthenticationProvider.generateDigest` produces.
+///
+/// A client authenticates as this user by calling
+/// [`add_auth("digest", "user:password")`](crate::Client::add_auth). The hash is unsalted, and
+/// without TLS both the ACL and the credentials are sent in plaintext.
 ///
 /// ```
 /// use zk_client::{Acl, Perms, digest_id};
@@ -37,7 +42,7 @@ mod tests {
 
     #[test]
     fn digest_matches_java_generate_digest() {
-        // The example of ZooKeeper's documentation for the super user.
+        // The superuser example from the ZooKeeper documentation.
         assert_eq!(
             digest_id("super", "test").id,
             "super:D/InIHSb7yEEbrWz8b9l71RjZJU="

@@ -1,6 +1,6 @@
-//! The servers that a client knows: the present list, another one at run time, and the ensemble's own list in `/zookeeper/config`.
+//! Server list updates, either manual or tracked from `/zookeeper/config`.
 //!
-//! What a new list does to the connection is decided in `core::rebalance`.
+//! `core::rebalance` decides whether a new list moves the client to another server.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,25 +13,34 @@ use crate::error::Error;
 use crate::hosts::{ConnectString, Host, HostsError};
 use crate::ops::CONFIG_PATH;
 
-/// Before the ensemble's configuration is asked for again, if a server did not give it.
+/// The delay before rereading the ensemble configuration after a transient error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// The servers that this client knows now: those of the connect string, or of the last [`update_hosts`](Self::update_hosts), or with
-    /// [`follow_ensemble`](crate::ClientBuilder::follow_ensemble) the members of the ensemble.
+    /// Returns the current server list.
+    ///
+    /// The list initially comes from the connect string. It is replaced by
+    /// [`update_hosts`](Self::update_hosts) and, if
+    /// [`follow_ensemble`](crate::ClientBuilder::follow_ensemble) is enabled, by the ensemble
+    /// configuration.
     #[doc(alias("getCurrentConnectionString", "getConnectionString"))]
     pub fn hosts(&self) -> Vec<Host> {
         self.servers().current().to_vec()
     }
 
-    /// Replaces the list of servers, when members have joined the ensemble or left it. The session goes on.
+    /// Replaces the server list without ending the session.
     ///
-    /// If every client of the ensemble is told the same list, they are spread evenly over the new servers afterwards, and no more of them move than
-    /// have to; this is the rule of ZooKeeper's own clients. A client that moves lets its server answer what was sent, and connects to another one of
-    /// the list. For this moment the session is [`Suspended`](crate::SessionState::Suspended). Its requests wait, and none fails unless the old
-    /// server does not answer within a second.
+    /// Call this when servers join or leave the ensemble. The client uses the same rebalancing
+    /// algorithm as Apache ZooKeeper's clients: if all clients receive the same list, they end up
+    /// evenly spread across it with as few moves as possible.
     ///
-    /// `hosts` is a connect string. It needs no chroot. One that it has must be the client's own, since paths do not change.
+    /// A client that has to move waits for its in-flight requests to complete and then connects to
+    /// another server in the list. The session is briefly
+    /// [`Suspended`](crate::SessionState::Suspended). New requests wait, and no request fails
+    /// unless the old server takes more than a second to reply.
+    ///
+    /// `hosts` is a connect string. The chroot may be omitted; if present, it must match the
+    /// client's chroot, which cannot change.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -47,7 +56,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`BadHosts`](crate::ErrorKind::BadHosts): the connect string is malformed, or has another chroot. Nothing has changed then.
+    /// Returns [`BadHosts`](crate::ErrorKind::BadHosts) if the connect string is malformed or has a
+    /// different chroot. The server list is left unchanged.
     #[doc(alias("updateServerList", "setConnectionString", "set_hosts"))]
     pub fn update_hosts(&self, hosts: impl AsRef<str>) -> Result<(), Error> {
         let parsed = ConnectString::parse(hosts.as_ref()).map_err(Error::bad_hosts)?;
@@ -61,7 +71,7 @@ impl Client {
     }
 
     fn replace_hosts(&self, mut hosts: Vec<Host>) {
-        // One that is named twice is not two servers.
+        // Remove duplicates, keeping the first occurrence.
         for index in (1..hosts.len()).rev() {
             if hosts[..index].contains(&hosts[index]) {
                 hosts.remove(index);
@@ -69,22 +79,27 @@ impl Client {
         }
         self.servers().replace(hosts, |hosts| {
             let names: Vec<_> = hosts.iter().map(Host::to_string).collect();
-            tracing::info!(hosts = names.join(","), "another list of servers");
-            // A client that is over has no servers.
+            tracing::info!(hosts = names.join(","), "server list updated");
+            // Fails only if the client is closed.
             let _ = self.control().send(Control::UpdateHosts(hosts));
         });
     }
 }
 
 impl Host {
-    /// The addresses for clients in an ensemble's configuration, as [`get_config`](Client::get_config) returns it: for each member
-    /// `server.1=host:2888:3888:participant;clientHost:2181`. A member that names none for clients is passed over.
+    /// Extracts the client addresses from an ensemble configuration.
     ///
-    /// There is none at all if a member stands there as `0.0.0.0`, as many write it into the file of that member itself. Its clients know a better name,
-    /// and would leave it for whatever runs on their own host.
+    /// `config` is the text returned by [`get_config`](Client::get_config), with one line per
+    /// server of the form `server.1=host:2888:3888:participant;clientHost:2181`. Servers without a
+    /// client address are skipped.
+    ///
+    /// Returns an empty list if any server is listed only as `0.0.0.0`, which is common in that
+    /// server's own configuration file. Using such a list would make clients replace a working
+    /// address with one that points at their own host.
     ///
     /// ```
-    /// let hosts = zk_client::Host::from_ensemble_config("server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0");
+    /// let config = "server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0";
+    /// let hosts = zk_client::Host::from_ensemble_config(config);
     /// assert_eq!(hosts[0].to_string(), "zk1:2181");
     /// ```
     #[must_use]
@@ -94,7 +109,7 @@ impl Host {
             let (key, member) = line.split_once('=')?;
             key.trim().strip_prefix("server.")?;
             let (addresses, client) = member.split_once(';')?;
-            // A port alone stands for all addresses of the member.
+            // A bare port means that the server listens on all interfaces.
             let (name, port) = match client.trim().rsplit_once(':') {
                 Some((name, port)) => (name, port),
                 None => ("0.0.0.0", client.trim()),
@@ -119,13 +134,12 @@ impl Host {
     }
 }
 
-/// Whether it stands for all addresses of a host.
 fn is_wildcard(name: &str) -> bool {
     let address = name.parse();
     address.is_ok_and(|address: IpAddr| address.is_unspecified())
 }
 
-/// The number of a configuration. Without reconfiguration all have 0.
+/// Returns the configuration version, which is always 0 without dynamic reconfiguration.
 fn version(config: &str) -> u64 {
     let version = config
         .lines()
@@ -134,10 +148,11 @@ fn version(config: &str) -> u64 {
     version.and_then(Result::ok).unwrap_or_default()
 }
 
-/// What members have said in a session.
+/// The server lists already applied in the current session.
 ///
-/// Without reconfiguration each has its own list, and may know itself, or others, by other names than they do. Whoever took each list would be sent
-/// from one member to the next for ever.
+/// Without dynamic reconfiguration, each server has its own configuration, and they may use
+/// different names for the same servers. A client that applied every list it read could bounce
+/// between servers forever.
 #[derive(Default)]
 struct SeenConfigs {
     session: SessionId,
@@ -146,7 +161,7 @@ struct SeenConfigs {
 }
 
 impl SeenConfigs {
-    /// Whether this list is not older than the last one, and was not taken before.
+    /// Records a list. Returns false if it was already applied or its version is outdated.
     fn insert(&mut self, session: SessionId, version: u64, hosts: &[Host]) -> bool {
         if session != self.session || version > self.version {
             *self = Self {
@@ -163,7 +178,7 @@ impl SeenConfigs {
     }
 }
 
-/// The name before the ports of the first address.
+/// Returns the host part of a server's first quorum address.
 fn member_host(addresses: &str) -> Option<&str> {
     let first = addresses.split('|').next()?.trim();
     match first.strip_prefix('[') {
@@ -172,7 +187,7 @@ fn member_host(addresses: &str) -> Option<&str> {
     }
 }
 
-/// Without the brackets of an IPv6 address.
+/// Removes the brackets around an IPv6 address, if any.
 fn strip_brackets(name: &str) -> &str {
     let inner = name
         .strip_prefix('[')
@@ -180,26 +195,27 @@ fn strip_brackets(name: &str) -> &str {
     inner.unwrap_or(name)
 }
 
-/// Gives the client the list of servers that the ensemble has, now and when it changes. Ends with the client.
+/// Keeps the client's server list in sync with the ensemble configuration until the client closes.
 ///
-/// It reads again after each connection: the members of an ensemble without reconfiguration have each their own configuration, which changes when they
-/// are restarted, and no watch tells of that.
+/// The configuration is reread after every reconnect. Without dynamic reconfiguration, each server
+/// has its own copy, which can change on restart without triggering a watch.
 pub(crate) async fn follow(client: WeakClient) {
     let mut seen = SeenConfigs::default();
     loop {
         let Some(mut states) = client.upgrade().map(|client| client.state_changes()) else {
             return;
         };
-        // Without a strong handle: the last one ends the client.
+        // Hold no strong handle while waiting, so that dropping the last one closes the client.
         let connected = states.wait_for(|state| state.is_connected()).await;
         let (Some(_), Some(strong)) = (connected, client.upgrade()) else {
             return;
         };
         let read = tokio::select! {
             biased;
-            // This handle sees the whole tree, whatever the chroot.
+            // An upgraded handle has no chroot, so the absolute path works.
             read = strong.get_data(CONFIG_PATH).watch().send() => read,
-            // Whoever lets the client go meanwhile must not wait for the next connection.
+            // Release the strong handle on disconnect, so that dropping the client does not have to
+            // wait for a reconnect.
             _ = states.wait_for(|state| !state.is_connected()) => continue,
         };
         let changed = match read {
@@ -207,7 +223,10 @@ pub(crate) async fn follow(client: WeakClient) {
                 let config = String::from_utf8_lossy(&config.data);
                 let hosts = Host::from_ensemble_config(&config);
                 if hosts.is_empty() {
-                    tracing::debug!("the ensemble's configuration names no addresses for clients");
+                    tracing::debug!(
+                        "ensemble configuration has no usable client addresses; keeping the \
+                         current server list"
+                    );
                 } else if seen.insert(strong.session_id(), version(&config), &hosts) {
                     strong.replace_hosts(hosts);
                 }
@@ -215,13 +234,14 @@ pub(crate) async fn follow(client: WeakClient) {
             }
             Err(error) if error.is_transient() => {
                 drop(strong);
-                // It may be busy.
+                // Back off in case the server is overloaded.
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             Err(error) => {
                 strong.report_background_error(
-                    "the ensemble's configuration cannot be followed",
+                    "failed to read the ensemble configuration; no longer tracking membership \
+                     changes",
                     error,
                 );
                 return;
@@ -247,7 +267,7 @@ mod tests {
                 "server.1=a:2888:3888:participant;10.0.0.1:2181\nserver.2=b:2888:3888:observer;zk2:2182\nversion=0",
                 "10.0.0.1:2181 zk2:2182",
             ),
-            // All addresses of the member: the others know it by this one.
+            // A wildcard client address falls back to the host of the quorum address.
             ("server.1=a:2888:3888:participant;0.0.0.0:2181", "a:2181"),
             ("server.1=a:2888:3888|b:2888:3888;2181", "a:2181"),
             (
@@ -255,9 +275,9 @@ mod tests {
                 "[fe80::1]:2181 [::1]:5",
             ),
             ("server.1=a:1:2;[0:0:0:0:0:0:0:0]:7", "a:7"),
-            // The file of the first member itself.
+            // Server 1's own configuration file, in which it is listed as 0.0.0.0.
             ("server.1=0.0.0.0:1:2;2181\nserver.2=b:1:2;2181", ""),
-            // None for clients, or none at all.
+            // No valid client addresses, or no servers at all.
             ("server.1=a:2888:3888:participant\nversion=0", ""),
             ("server.1=a:1:2;x:0\nserver.2=a:1:2;\ngroup.1=1:2;3", ""),
             ("", ""),
@@ -287,12 +307,12 @@ mod tests {
             (one, 0, "a,c", true),
             (one, 0, "a,b", false),
             (one, 0, "a,c", false),
-            // With reconfiguration there is a latest one, which not every member has at once.
+            // With dynamic reconfiguration, lagging servers may still report an older version.
             (one, 7, "a,b", true),
             (one, 0, "a,d", false),
             (one, 8, "a,d", true),
             (one, 7, "a,b", false),
-            // The ensemble may have been made anew.
+            // A new session resets the history, since the ensemble may have been recreated.
             (other, 0, "a,b", true),
         ] {
             let inserted = seen.insert(session, version, &list(names));

@@ -1,6 +1,7 @@
-//! The one error of this crate: which operation, on which path, why, and what is known of its outcome.
+//! The client's error type: the operation, path, cause and outcome of a failure.
 //!
-//! Pure. It must not know requests or connections; who makes an error says what it means. Its words are in `display`.
+//! This module is independent of requests and connections; the code that creates an error
+//! determines its outcome. Message formatting is in `display`.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -14,74 +15,85 @@ mod display;
 
 pub(crate) use display::MethodName;
 
-/// What is known of a failed operation.
+/// Whether a failed operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It did not happen and will not.
+    /// The operation did not take effect and never will.
     NotDone,
-    /// It may have happened, or may still: the request was on its way when the connection was lost.
+    /// The operation may have taken effect, or still may.
+    ///
+    /// This typically means that the connection was lost while the request was in flight.
     Unknown,
-    /// It happened: the server said so, and only what else it said is not known.
+    /// The server confirmed that the operation took effect, but the rest of its reply is
+    /// unavailable.
     Done,
 }
 
-/// Why an operation failed.
+/// The cause of an [`Error`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The server answered with this code.
+    /// The server replied with this error code.
     Server(ErrorCode),
-    /// The connection was lost before the answer. The session may live on.
+    /// The connection was lost before the reply arrived. The session may still be alive.
     #[doc(alias("ConnectionLossException", "ConnectionLoss", "ConnectionDropped"))]
     ConnectionLost,
-    /// No server took the session for as long as a request may [wait](crate::ClientBuilder::connection_timeout). With what
-    /// was tried, host by host, for people to read.
+    /// No server accepted the session within the [connection
+    /// timeout](crate::ClientBuilder::connection_timeout).
+    ///
+    /// Contains a human-readable summary of the last attempt for each host.
     Unreachable(Arc<str>),
-    /// The session ended before the answer.
+    /// The session expired before the reply arrived.
     #[doc(alias("SessionExpiredException", "SessionExpiredError"))]
     SessionExpired,
-    /// A server refused the client's credentials; the client is of no further use.
+    /// A server rejected the client's credentials. The client can no longer be used.
     #[doc(alias("AuthFailedException", "AuthFailedError"))]
     AuthFailed,
     /// The client is closed.
     #[doc(alias = "ConnectionClosedError")]
     Closed,
-    /// The caller's deadline came first.
+    /// The caller's deadline passed before the operation completed.
     #[doc(alias("OperationTimeoutException", "OperationTimeoutError"))]
     DeadlineExceeded,
-    /// The path is malformed; nothing was sent.
+    /// The path is malformed. The request was not sent.
     #[doc(alias = "IllegalArgumentException")]
     BadPath(PathError),
-    /// The request is longer than a server takes, which would close the connection; it was not sent. In bytes, with the
-    /// limit: [`max_request_bytes`](crate::ClientBuilder::max_request_bytes).
+    /// The request exceeds [`max_request_bytes`](crate::ClientBuilder::max_request_bytes).
+    ///
+    /// It was not sent, because a server would have closed the connection.
     RequestTooLarge {
-        /// The request; for a read that watches, at least what it takes to set the watch again after a reconnect.
+        /// The request size in bytes.
+        ///
+        /// For a read that sets a watch, this is at least the size of the request that restores the
+        /// watch after a reconnect.
         bytes: usize,
-        /// The longest that is sent.
+        /// The maximum request size in bytes.
         limit: usize,
     },
-    /// The answer is longer than this client takes; it was passed over, and the connection goes on. In bytes, with the
-    /// limit: [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes).
+    /// The reply exceeds [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes).
+    ///
+    /// It was discarded, and the connection remains usable.
     ReplyTooLarge {
-        /// The answer.
+        /// The reply size in bytes.
         bytes: usize,
-        /// The longest that is taken.
+        /// The maximum reply size in bytes.
         limit: usize,
     },
-    /// The data of the node are compressed, and cannot be decompressed, for this reason. Of a [view](crate::Client) that does so, with the
-    /// feature `gzip`.
+    /// The node's data is gzip-compressed but could not be decompressed, for the given reason.
+    ///
+    /// Only views created with `Client::with_gzip` (feature `gzip`) return this.
     BadGzip(Arc<str>),
-    /// The request contradicts itself; nothing was sent.
+    /// The request is invalid, for example because its options conflict. It was not sent.
     InvalidRequest(Arc<dyn StdError + Send + Sync>),
     /// The connect string is malformed.
     BadHosts(HostsError),
-    /// The server broke the protocol.
+    /// The server violated the protocol.
     Protocol(&'static str),
-    /// The answer cannot be decoded.
+    /// The reply could not be decoded.
     Decode(DecodeError),
 }
 
-/// Why an operation failed, and what became of it.
+/// The error from a failed operation, including its cause and whether it took effect.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -91,10 +103,10 @@ pub enum ErrorKind {
 /// use zk_client::Outcome;
 /// use zk_server_lite::{AfterDrop, Operation};
 ///
-/// // The server executes the next create, and the connection ends before the reply.
+/// // The server applies the next create, then closes the connection instead of replying.
 /// server.drop_next_reply(Operation::Create, AfterDrop::Close);
 /// let error = client.create("/order-7", "paid").await.unwrap_err();
-/// assert_eq!(error.outcome(), Outcome::Unknown); // look before you repeat it
+/// assert_eq!(error.outcome(), Outcome::Unknown); // Check the node before retrying.
 ///
 /// let error = client.create("no path", "").await.unwrap_err();
 /// assert_eq!(error.outcome(), Outcome::NotDone);
@@ -104,36 +116,36 @@ pub enum ErrorKind {
 #[doc(alias("KeeperException", "KazooException", "ZookeeperError"))]
 pub struct Error(Box<ErrorInner>);
 
-/// On the heap, so that what goes well need not carry room for it.
+/// Boxed so that `Result<T, Error>` stays small on the success path.
 #[derive(Clone, Debug)]
 struct ErrorInner {
     op: OpCode,
     path: Option<String>,
     kind: ErrorKind,
     outcome: Outcome,
-    /// Why the connection was lost, in words.
+    /// A human-readable reason for the loss of the connection, session or client.
     reason: Option<Arc<str>>,
-    /// No repetition can do better: the client, or the only session that the request was for, is over.
+    /// Retrying cannot succeed: the client is closed, or the request's pinned session has ended.
     permanent: bool,
-    /// Which operation of a multi it was, from 0, and of how many.
+    /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
     hints: Hints,
 }
 
-/// What is known of the cause beside the server's code.
+/// Client-side context that makes the message for a server error code more specific.
 #[derive(Clone, Debug, Default)]
 struct Hints {
-    /// The method, where the operation's code does not tell.
+    /// The method name, if the opcode does not identify it.
     method: Option<&'static str>,
-    /// The version that was asked for.
     expected_version: Option<i64>,
-    /// As whom the client is known to servers; empty for nobody.
+    /// The client's authenticated identities; empty if it has no credentials.
     identities: Option<Vec<String>>,
-    /// The chroot, if it is that which does not exist.
+    /// The chroot, if that is the node that does not exist.
     missing_chroot: Option<String>,
 }
 
-/// The same text as with `{}`: it is what `unwrap`, and a `main` that returns the error, print. `{:#?}` shows the parts.
+/// Prints the same message as `Display`, so that `unwrap` and a `main` that returns the error
+/// produce readable output. Use `{:#?}` to see the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
@@ -145,22 +157,22 @@ impl fmt::Debug for Error {
 }
 
 impl Error {
-    /// The operation.
+    /// Returns the operation that failed.
     pub fn op(&self) -> OpCode {
         self.0.op
     }
 
-    /// The path that the operation was given, as the view shows it; `None` for operations without one.
+    /// Returns the operation's path relative to the view, or `None` if it has no path.
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
     }
 
-    /// Why.
+    /// Returns the cause of the failure.
     pub fn kind(&self) -> &ErrorKind {
         &self.0.kind
     }
 
-    /// The server's code, where it was the server that refused.
+    /// Returns the server's error code, or `None` if the error did not come from the server.
     #[doc(alias = "Code")]
     pub fn code(&self) -> Option<ErrorCode> {
         match self.0.kind {
@@ -169,7 +181,9 @@ impl Error {
         }
     }
 
-    /// Whether the server answered that there is no such node; for a create: that its parent is missing.
+    /// Returns true if the server replied with `NoNode`.
+    ///
+    /// The node does not exist or, for a create, its parent does not.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -189,21 +203,28 @@ impl Error {
         self.code() == Some(ErrorCode::NO_NODE)
     }
 
-    /// Whether the server answered that the node to create exists already.
+    /// Returns true if the server replied with `NodeExists`: the node to create already exists.
     #[doc(alias("NodeExistsException", "NodeExistsError"))]
     pub fn is_node_exists(&self) -> bool {
         self.code() == Some(ErrorCode::NODE_EXISTS)
     }
 
-    /// Whether the server answered that the version is not the one that the request expects: somebody else wrote first.
+    /// Returns true if the server replied with `BadVersion`.
+    ///
+    /// The node's version differs from the expected one, usually because another client wrote to it
+    /// first.
     #[doc(alias("BadVersionException", "BadVersionError"))]
     pub fn is_bad_version(&self) -> bool {
         self.code() == Some(ErrorCode::BAD_VERSION)
     }
 
-    /// Whether the same operation may succeed later by itself (Curator's list: connection lost or not there, session expired or
-    /// moved, timeouts of the server, and a throttled request). Not with a client that [ends](crate::ExpiryPolicy::Close) with its
-    /// session. Whether it may be *repeated* depends on [`outcome`](Self::outcome) as well.
+    /// Returns true if the failure is temporary and the same operation may succeed later.
+    ///
+    /// As in Curator, the transient errors are connection loss, an unreachable ensemble, an expired
+    /// or moved session, a server-side timeout and throttling. Session expiry is not transient if
+    /// the client [closes on expiry](crate::ExpiryPolicy::Close).
+    ///
+    /// Whether a retry is *safe* also depends on the [`outcome`](Self::outcome).
     pub fn is_transient(&self) -> bool {
         match self.0.kind {
             _ if self.0.permanent => false,
@@ -223,12 +244,11 @@ impl Error {
         }
     }
 
-    /// Whether the operation is known not to have happened.
+    /// Returns whether the operation took effect, as far as the client knows.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }
 
-    /// Of a create, in a view's own words.
     fn is_create(&self) -> bool {
         matches!(
             self.op(),
@@ -236,7 +256,7 @@ impl Error {
         )
     }
 
-    /// Whether the parent of what was to be created is the view's root.
+    /// Returns true if the operation tried to create a direct child of the view's root.
     pub(crate) fn is_create_below_root(&self) -> bool {
         self.is_create() && self.path().is_some_and(|path| path.rfind('/') == Some(0))
     }
@@ -254,50 +274,48 @@ impl Error {
         }))
     }
 
-    /// Of a client whose runtime has ended.
+    /// Adds the explanation for a client that closed because its runtime shut down.
     pub(crate) fn with_runtime_shutdown_reason(self) -> Self {
-        let reason = "the runtime on which it was started has ended, as each #[tokio::test] has one of its own; start a client on the \
-                   runtime that uses it";
+        let reason = "the runtime that started it has shut down (each #[tokio::test] has its own \
+            runtime); start the client on the runtime that uses it";
         self.with_reason(Some(reason.into()))
     }
 
-    /// That no repetition can mend.
+    /// Marks the error as not retryable.
     pub(crate) fn permanent(mut self) -> Self {
         self.0.permanent = true;
         self
     }
 
-    /// As the error of one operation of a multi, from 0, of so many.
+    /// Attributes the error to operation `index` (zero-based) of a multi with `count` operations.
     pub(crate) fn with_multi_position(mut self, index: usize, count: usize) -> Self {
         self.0.multi_position = Some((index, count));
         self
     }
 
-    /// As the error of a method that is no operation of its own.
+    /// Sets the method name to display, for methods without a dedicated opcode.
     pub(crate) fn with_method(mut self, method: &'static str) -> Self {
         self.0.hints.method = Some(method);
         self
     }
 
-    /// Of an operation that was to find this version; -1 is any.
+    /// Records the version that the request expected; -1 matches any version.
     pub(crate) fn with_expected_version(mut self, version: impl Into<i64>) -> Self {
         self.0.hints.expected_version = Some(version.into());
         self
     }
 
-    /// From a client that servers know as these.
     pub(crate) fn with_identities(mut self, identities: Vec<String>) -> Self {
         self.0.hints.identities = Some(identities);
         self
     }
 
-    /// What is missing is the chroot itself.
+    /// Records that the missing node is the chroot itself.
     pub(crate) fn with_missing_chroot(mut self, chroot: String) -> Self {
         self.0.hints.missing_chroot = Some(chroot);
         self
     }
 
-    /// With the reason of a lost connection.
     pub(crate) fn with_reason(mut self, reason: Option<Arc<str>>) -> Self {
         self.0.reason = reason;
         self
@@ -308,7 +326,10 @@ impl Error {
         self
     }
 
-    /// As the last word on several attempts: an earlier one of `maybe_applied` outcome may have worked, whatever became of this one.
+    /// Accounts for earlier attempts in the final error of a retried operation.
+    ///
+    /// If an earlier attempt may have been applied, the outcome is unknown even if the last attempt
+    /// definitely was not.
     pub(crate) fn with_earlier_attempts(self, maybe_applied: bool) -> Self {
         match self.outcome() {
             Outcome::NotDone if maybe_applied => self.with_outcome(Outcome::Unknown),
@@ -316,7 +337,7 @@ impl Error {
         }
     }
 
-    /// With the operation as its caller knows it, and the path that it was given, as the view shows it.
+    /// Replaces the operation and path with the ones that the caller used, relative to its view.
     pub(crate) fn with_op_and_path(mut self, op: OpCode, path: Option<String>) -> Self {
         (self.0.op, self.0.path) = (op, path);
         self
@@ -342,7 +363,7 @@ impl Error {
     }
 
     pub(crate) fn server(op: OpCode, path: Option<String>, code: ErrorCode) -> Self {
-        // A server that gave up in the middle does not know either.
+        // With these codes the server aborted partway, so the request may still have been applied.
         let outcome = match code {
             ErrorCode::CONNECTION_LOSS
             | ErrorCode::OPERATION_TIMEOUT
@@ -376,8 +397,8 @@ impl Error {
     }
 }
 
-/// Without a source: the text has the cause in it, and a report of the whole chain would say it twice. The cause itself is
-/// in [`kind`](Error::kind).
+/// `source` returns `None` because the message already includes the cause, which error reporters
+/// would otherwise print twice. Use [`kind`](Error::kind) to inspect the cause.
 impl StdError for Error {}
 
 #[cfg(test)]

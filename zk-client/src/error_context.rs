@@ -1,5 +1,7 @@
-//! What a client remembers in order to explain refusals: as whom servers know it, and that its chroot is there. Only names are
-//! kept, never what proves them.
+//! Client state used to explain server errors: the client's identities and whether its chroot
+//! exists.
+//!
+//! Only identity names are stored, never passwords or other secrets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +15,6 @@ pub(crate) struct ErrorContext {
 }
 
 impl ErrorContext {
-    /// Credentials were added.
     pub(crate) fn add_identity(&self, scheme: &str, auth: &Secret) {
         let name = identity_name(scheme, auth.as_bytes());
         let mut identities = self
@@ -30,7 +31,7 @@ impl ErrorContext {
         identities.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The chroot was found: what is missing from now on is something else.
+    /// Records that the chroot exists, so later `NoNode` errors are not attributed to it.
     pub(crate) fn set_chroot_exists(&self) {
         self.chroot_exists.store(true, Ordering::Relaxed);
     }
@@ -40,7 +41,8 @@ impl ErrorContext {
     }
 }
 
-/// The scheme, and of `user:password` the user. What else credentials may look like is not for texts.
+/// Returns a name that is safe to print: `digest:<user>` for digest credentials, otherwise only the
+/// scheme, because any part of other credentials may be secret.
 fn identity_name(scheme: &str, auth: &[u8]) -> String {
     let colon = auth.iter().position(|byte| *byte == b':');
     match colon {

@@ -1,4 +1,4 @@
-//! Data of nodes as gzip, as Java Curator writes and reads them. Feature `gzip`.
+//! Curator-compatible gzip compression of node data (feature `gzip`).
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -7,38 +7,40 @@ use bytes::Bytes;
 use flate2::bufread::GzDecoder;
 use flate2::{Compression, GzBuilder};
 
-/// With what all gzip begins.
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 pub(crate) fn compress(data: &[u8]) -> Bytes {
-    // Curator's header: neither a time nor a name, and 0 as the system.
+    // Match Curator's header: no timestamp, no file name, and OS byte 0.
     let mut gzip = GzBuilder::new()
         .operating_system(0)
         .write(Vec::new(), Compression::default());
     let written = gzip.write_all(data).and_then(|()| gzip.finish());
-    written.expect("memory takes what is written").into()
+    written.expect("writing to a Vec cannot fail").into()
 }
 
-/// What is not compressed stays as it is.
+/// Decompresses `data`, or returns it unchanged if it does not start with the gzip magic bytes.
 ///
 /// # Errors
 ///
-/// Why the data cannot be read: they are damaged, something is behind them, or there are more than `limit` bytes.
+/// Fails if the data is corrupt, has trailing bytes, or decompresses to more than `limit` bytes.
 pub(crate) fn decompress(data: Bytes, limit: usize) -> Result<Bytes, Arc<str>> {
     if !data.starts_with(&MAGIC) {
         return Ok(data);
     }
     let (mut gzip, mut plain) = (GzDecoder::new(&data[..]), Vec::new());
-    // One more shows that there are too many.
+    // Read one extra byte to detect output that exceeds the limit.
     let read = gzip.by_ref().take(limit as u64 + 1).read_to_end(&mut plain);
     match read {
         Err(error) => Err(error.to_string().into()),
         Ok(bytes) if bytes > limit => {
-            let message =
-                format!("they have more than {limit} bytes; see ClientBuilder::max_reply_bytes");
+            let message = format!(
+                "decompressed size exceeds {limit} bytes (see ClientBuilder::max_reply_bytes)"
+            );
             Err(message.into())
         }
-        Ok(_) if !gzip.into_inner().is_empty() => Err("something is behind them".into()),
+        Ok(_) if !gzip.into_inner().is_empty() => {
+            Err("trailing bytes after the gzip stream".into())
+        }
         Ok(_) => Ok(plain.into()),
     }
 }
@@ -47,7 +49,7 @@ pub(crate) fn decompress(data: Bytes, limit: usize) -> Result<Bytes, Arc<str>> {
 mod tests {
     use super::*;
 
-    /// What Curator 5.4.0 makes of `hellohellohello`.
+    /// `hellohellohello` as compressed by Curator 5.4.0.
     const CURATOR_SAMPLE: &[u8] =
         b"\x1f\x8b\x08\0\0\0\0\0\0\0\xcb\x48\xcd\xc9\xc9\xcf\x80\x13\0\x0b\xb4\x21\x3e\x0f\0\0\0";
     const LIMIT: usize = 1 << 20;
@@ -63,7 +65,7 @@ mod tests {
             assert_eq!(compressed[..10], CURATOR_SAMPLE[..10]);
             assert_eq!(decompress(compressed, LIMIT).unwrap(), data);
         }
-        // Curator's own constant.
+        // Matches the constant that Curator uses for empty input.
         assert_eq!(compress(b"")[10..], [3, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     }
 
@@ -90,6 +92,6 @@ mod tests {
         let bomb = compress(&vec![0; LIMIT + 1]);
         assert!(bomb.len() < 2000);
         let reason = decompress(bomb, LIMIT).unwrap_err();
-        assert!(reason.contains("more than 1048576 bytes"), "{reason}");
+        assert!(reason.contains("exceeds 1048576 bytes"), "{reason}");
     }
 }

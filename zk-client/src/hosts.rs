@@ -1,20 +1,22 @@
-//! The connect string: hosts with ports, and the chroot behind them. Pure text; it must not know a resolver.
+//! Connect string parsing. Host names are not resolved here.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 
 use zk_proto::{PathError, ZPath, ZPathBuf};
 
-/// ZooKeeper's port for clients.
+/// ZooKeeper's default client port.
 pub const DEFAULT_PORT: u16 = 2181;
 
-/// One server of the ensemble, by name or address. The name is resolved anew for every attempt to connect.
+/// The address of a ZooKeeper server.
+///
+/// Host names are resolved again on every connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "HostProvider")]
 pub struct Host {
-    /// Name or address; an IPv6 address without its brackets.
+    /// The host name or IP address. IPv6 addresses have no brackets.
     pub name: String,
-    /// The port.
+    /// The client port.
     pub port: u16,
 }
 
@@ -28,94 +30,97 @@ impl fmt::Display for Host {
     }
 }
 
-/// Why a connect string cannot be read.
+/// An error from parsing or applying a connect string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HostsError {
-    /// There is no host in it.
+    /// The connect string contains no hosts.
     Empty,
-    /// This entry has no name.
+    /// The entry has no host name.
     MissingName(String),
-    /// This entry has a port that is none.
+    /// The entry's port is not a number from 1 to 65535.
     BadPort(String),
-    /// This entry opens a bracket and does not close it, has something else than a port behind it, or has several colons and is no
-    /// IPv6 address.
+    /// The entry is not a valid address.
+    ///
+    /// It has an unclosed bracket, something other than a port after the closing bracket, or
+    /// several colons without being an IPv6 address.
     BadAddress(String),
-    /// This entry is an IPv6 address without brackets, and its last group may be meant as the port.
+    /// The entry is an IPv6 address without brackets whose last group could also be a port.
     Ambiguous(String),
-    /// This entry has a semicolon or a blank where a comma belongs.
+    /// The entry separates hosts with a semicolon or whitespace instead of a comma.
     BadSeparator(String),
-    /// The connect string begins a host with this scheme, as a URL does.
+    /// A host is prefixed with this URL scheme.
     Scheme(String),
-    /// These two entries have different chroots, or only one of them has a chroot.
+    /// The two entries have different chroots, or only one of them has a chroot.
     DifferentChroots(String, String),
     /// The chroot is malformed.
     BadChroot(PathError),
-    /// A new list of hosts has this chroot, and the client has another one.
+    /// The chroot of a new server list (first field) differs from the client's (second field).
     ChrootMismatch(String, String),
 }
 
 impl fmt::Display for HostsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Empty => f.write_str("the connect string names no host"),
-            Self::MissingName(entry) => write!(f, "{entry:?} in the connect string names no host"),
+            Self::Empty => f.write_str("the connect string contains no hosts"),
+            Self::MissingName(entry) => {
+                write!(f, "missing host name in connect string entry {entry:?}")
+            }
             Self::BadPort(entry) => {
                 write!(
                     f,
-                    "{entry:?} in the connect string has no port from 1 to 65535"
+                    "invalid port in connect string entry {entry:?}: expected a number from 1 to \
+                     65535"
                 )
             }
             Self::BadAddress(entry) => {
                 write!(
                     f,
-                    "{entry:?} in the connect string is neither host:port nor [IPv6 address]:port"
+                    "invalid connect string entry {entry:?}: expected host:port or [IPv6 \
+                     address]:port"
                 )
             }
             Self::Ambiguous(entry) => {
-                write!(
-                    f,
-                    "{entry:?} in the connect string can be read in two ways: "
-                )?;
+                write!(f, "ambiguous connect string entry {entry:?}: ")?;
                 if let Some((address, port)) = entry.rsplit_once(':') {
-                    write!(f, "write [{address}]:{port} if {port} is the port, ")?;
+                    write!(f, "use [{address}]:{port} if {port} is the port, or ")?;
                 }
-                write!(f, "[{entry}] if all of it is the address")
+                write!(f, "[{entry}] if it is part of the address")
             }
             Self::BadSeparator(entry) => write!(
                 f,
-                "{entry:?} in the connect string has a semicolon or a blank between hosts: \
-                 write commas, as in host1:2181,host2:2181"
+                "connect string entry {entry:?} separates hosts with a semicolon or whitespace; \
+                 use commas, as in host1:2181,host2:2181"
             ),
             Self::Scheme(scheme) => write!(
                 f,
-                "the connect string has the scheme {scheme}://: \
-                 write hosts without a scheme, as in host1:2181,host2:2181/chroot"
+                "unexpected URL scheme {scheme}:// in the connect string; list hosts without a \
+                 scheme, as in host1:2181,host2:2181/chroot"
             ),
             Self::DifferentChroots(one, other) => write!(
                 f,
-                "{one:?} and {other:?} in the connect string do not have the same chroot: \
-                 write one chroot for all hosts, behind the last, as in host1:2181,host2:2181/chroot"
+                "connect string entries {one:?} and {other:?} have different chroots; put a single \
+                 chroot after the last host, as in host1:2181,host2:2181/chroot"
             ),
-            Self::BadChroot(error) => write!(f, "the connect string's chroot: {error}"),
+            Self::BadChroot(error) => write!(f, "invalid chroot in the connect string: {error}"),
             Self::ChrootMismatch(new, current) => write!(
                 f,
-                "the new list of hosts has the chroot {new}, and the client has {current}: leave the chroot out, \
-                 or connect another client"
+                "chroot {new} in the new server list differs from the client's chroot {current}; \
+                 omit the chroot or create a new client"
             ),
         }
     }
 }
 
-/// Without a source: the text has the cause in it.
+/// `source` returns `None` because the message already includes the cause.
 impl std::error::Error for HostsError {}
 
-/// A connect string, read: `host[:port][,host[:port]...][/chroot]`.
+/// A parsed connect string: `host[:port][,host[:port]...][/chroot]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectString {
-    /// At least one.
+    /// Never empty.
     pub(crate) hosts: Vec<Host>,
-    /// `/` for none.
+    /// `/` if the connect string has no chroot.
     pub(crate) chroot: ZPathBuf,
 }
 
@@ -140,14 +145,17 @@ impl ConnectString {
     }
 }
 
-/// The first scheme, without its `://`. Credentials that may follow it in a URL are left out.
+/// Returns the first URL scheme, without `://`.
+///
+/// The rest of the URL is dropped so that any credentials in it stay out of error messages.
 fn scheme(text: &str) -> Option<&str> {
     let (before, _) = text.split_once("://")?;
     let scheme = before.rsplit(',').next()?.trim_start();
     (!scheme.is_empty() && !scheme.contains('/')).then_some(scheme)
 }
 
-/// The hosts with their ports, and the chroot that stands behind the last of them or behind each.
+/// Splits a connect string into its host entries and its chroot, which may follow the last host or
+/// every host.
 fn split_chroot(text: &str) -> Result<(Vec<&str>, &str), HostsError> {
     let (hosts, chroot) = split_entry(text);
     for entry in entries(chroot) {
@@ -155,7 +163,8 @@ fn split_chroot(text: &str) -> Result<(Vec<&str>, &str), HostsError> {
             return Err(HostsError::BadSeparator(entry.to_owned()));
         }
     }
-    // A znode's name may have commas. What follows one is a host only if it has a port or a chroot of its own.
+    // Znode names may contain commas, so text after a comma counts as a host only if it has a port
+    // or its own chroot.
     let is_host = |entry| has_port(entry) || entry.find('/') > Some(0);
     if !entries(chroot).skip(1).any(is_host) {
         let chroot = if chroot.is_empty() { "/" } else { chroot };
@@ -178,7 +187,7 @@ fn split_chroot(text: &str) -> Result<(Vec<&str>, &str), HostsError> {
     Ok((hosts, chroot))
 }
 
-/// What stands before the first slash, and the rest with that slash.
+/// Splits `text` just before its first slash.
 fn split_entry(text: &str) -> (&str, &str) {
     text.split_at(text.find('/').unwrap_or(text.len()))
 }
@@ -193,7 +202,7 @@ fn is_bad_separator(c: char) -> bool {
     c == ';' || c.is_whitespace()
 }
 
-/// Whether this is `host:port`, with or without a chroot.
+/// Returns true if `entry` has the form `host:port`, optionally followed by a chroot.
 fn has_port(entry: &str) -> bool {
     let (host, _) = split_entry(entry);
     host.trim_end()
@@ -201,7 +210,7 @@ fn has_port(entry: &str) -> bool {
         .is_some_and(|(name, port)| !name.is_empty() && is_port(port))
 }
 
-/// Whether people write a port so: in decimal digits, the first of them not 0.
+/// Returns true if `text` looks like a port: a decimal `u16` without a leading zero.
 fn is_port(text: &str) -> bool {
     text.starts_with(|c: char| matches!(c, '1'..='9')) && text.parse::<u16>().is_ok()
 }
@@ -246,7 +255,8 @@ fn parse_host(entry: &str) -> Result<Host, HostsError> {
     })
 }
 
-/// An IPv6 address without brackets, and the port if the last group can be nothing else.
+/// Parses an IPv6 address without brackets, treating the last group as a port only if it cannot be
+/// part of the address.
 fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsError> {
     let is_address = |text: &str| text.parse::<Ipv6Addr>().is_ok();
     match entry.rsplit_once(':') {
@@ -254,13 +264,14 @@ fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsErro
             if !is_address(entry) {
                 Ok((address, Some(port)))
             } else if port.len() < 4 {
-                // Addresses that people assign often end in a small number; ZooKeeper's ports hardly ever are one.
+                // Manually assigned addresses often end in a small number, whereas ZooKeeper ports
+                // rarely have fewer than four digits.
                 Ok((entry, None))
             } else {
                 Err(HostsError::Ambiguous(entry.to_owned()))
             }
         }
-        // The system's resolver reads a zone, such as %eth0, and this type does not.
+        // The system resolver accepts a zone such as `%eth0`, but `Ipv6Addr` does not.
         _ if is_address(entry.split('%').next().unwrap_or_default()) => Ok((entry, None)),
         _ if entry.contains(is_bad_separator) => Err(HostsError::BadSeparator(entry.to_owned())),
         _ => Err(HostsError::BadAddress(entry.to_owned())),
@@ -290,7 +301,8 @@ mod tests {
                 vec!["[::1]:5", "[fe80::1]:2181", "[::2]:2181"],
                 "/",
             ),
-            // Only one reading is possible: nine groups, a port of five digits, a last group that is no port of ZooKeeper's.
+            // Unambiguous without brackets: nine groups, a five-digit port, or a last group that is
+            // not a plausible ZooKeeper port.
             ("0:0:0:0:0:0:0:1:2181", vec!["[0:0:0:0:0:0:0:1]:2181"], "/"),
             ("::1:21810", vec!["[::1]:21810"], "/"),
             ("1:2:3:4:5:6:7:8", vec!["[1:2:3:4:5:6:7:8]:2181"], "/"),
@@ -305,7 +317,7 @@ mod tests {
             ("a:2181/app,b:2181/app", vec!["a:2181", "b:2181"], "/app"),
             ("a/app , [::1]:5/app ", vec!["a:2181", "[::1]:5"], "/app"),
             ("a/,b/", vec!["a:2181", "b:2181"], "/"),
-            // Commas, semicolons and blanks may be part of a znode's name.
+            // Znode names may contain commas, semicolons and spaces.
             ("a,b/x,y", vec!["a:2181", "b:2181"], "/x,y"),
             ("a/x;y/my app", vec!["a:2181"], "/x;y/my app"),
         ] {
@@ -327,11 +339,11 @@ mod tests {
     #[test]
     fn parse_error_suggests_correct_form() {
         for (text, problem, suggestion) in [
-            ("::1:2181", "\"::1:2181\"", "write [::1]:2181 if"),
-            ("b,a:2181:2182", "\"a:2181:2182\"", "neither host:port nor"),
+            ("::1:2181", "\"::1:2181\"", "use [::1]:2181 if"),
+            ("b,a:2181:2182", "\"a:2181:2182\"", "expected host:port or"),
             (
                 "a,2001:db8::5:2181/app",
-                "two ways",
+                "ambiguous",
                 "[2001:db8::5:2181] if",
             ),
             (
@@ -339,14 +351,14 @@ mod tests {
                 "\"a:1/x\" and \"b:1/y\"",
                 "host2:2181/chroot",
             ),
-            ("a/x,b/y", "the same chroot", "host2:2181/chroot"),
-            ("a:1/x,b:1", "the same chroot", "host2:2181/chroot"),
-            ("a:1,b:1/x,c:1/x", "the same chroot", "host2:2181/chroot"),
+            ("a/x,b/y", "different chroots", "host2:2181/chroot"),
+            ("a:1/x,b:1", "different chroots", "host2:2181/chroot"),
+            ("a:1,b:1/x,c:1/x", "different chroots", "host2:2181/chroot"),
             ("a:1;b:1", "\"a:1;b:1\"", "host1:2181,host2:2181"),
             ("a;b/app", "semicolon", "host1:2181,host2:2181"),
-            ("a:1 b:1", "blank", "host1:2181,host2:2181"),
-            ("a b", "blank", "host1:2181,host2:2181"),
-            ("[::1]:1 [::2]:1", "blank", "host1:2181,host2:2181"),
+            ("a:1 b:1", "whitespace", "host1:2181,host2:2181"),
+            ("a b", "whitespace", "host1:2181,host2:2181"),
+            ("[::1]:1 [::2]:1", "whitespace", "host1:2181,host2:2181"),
             ("[::1];b", "semicolon", "host1:2181,host2:2181"),
             ("a:1/x;b:1/x", "semicolon", "host1:2181,host2:2181"),
             ("zk://a:1/x", "scheme zk://", "host1:2181,host2:2181"),

@@ -1,4 +1,4 @@
-//! A client for Apache ZooKeeper on tokio: reads, writes and watches in one session, which survives lost connections.
+//! An asynchronous Apache ZooKeeper client for tokio, with automatic reconnection.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -7,14 +7,14 @@
 //! # let hosts = server.connect_string();
 //! use zk_client::{Client, CreateMode};
 //!
-//! // `hosts` is "host:port", or several of them: "zk1:2181,zk2:2181,zk3:2181/app".
+//! // `hosts` is one or more "host:port" pairs, such as "zk1:2181,zk2:2181,zk3:2181/app".
 //! let client = Client::connect(hosts).await?;
 //! client.create("/config", "blue").await?;
 //!
 //! let (config, changed) = client.get_data("/config").watch().await?;
 //! assert_eq!(&config.data[..], b"blue");
 //! client.set_data("/config", "green").await?;
-//! changed.await; // the watch fires once: read again
+//! changed.await; // The watch fires once; read the node again to see the new data.
 //! assert_eq!(&client.get_data("/config").await?.data[..], b"green");
 //!
 //! // This node is deleted when the session ends.
@@ -23,39 +23,44 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Where to find what
+//! # Where to start
 //!
-//! | you want to | see |
-//! |---|---|
-//! | connect, with or without options | [`Client::connect`], [`ClientBuilder`] |
-//! | read and write nodes | [`Client`]: each operation is a method |
-//! | change several nodes at once, or none | [`Client::multi`] |
-//! | learn of changes | [`OneshotWatch`] for one, [`PersistentWatch`] for all; [`watch`] compares them |
-//! | know whether the session is alive | [`Client::state`], [`Client::state_changes`] |
-//! | repeat requests after a lost connection | [`retry`] |
-//! | learn of errors that no caller gets | [`Client::background_errors`] |
-//! | know whether a failed request was done | [`Error::outcome`] |
-//! | restrict who may read and write a node | [`Acl`], [`Client::add_auth`]; `digest_id`, with the cargo feature `digest` |
-//! | have the access list follow from the path | [`Client::with_acl_by_path`] |
-//! | refuse what does not belong into a node, before it is sent | [`SchemaSet`] |
-//! | connect with TLS | `ClientBuilder::tls`, with the cargo feature `rustls` |
-//! | compress data as Java Curator does | `Client::with_gzip`, with the cargo feature `gzip` |
-//! | follow members that join the ensemble or leave it | [`ClientBuilder::follow_ensemble`], [`Client::update_hosts`] |
-//! | end the program | [`Client::close`]; [`Client`] says what happens without it |
+//! * Connect: [`Client::connect`], or [`ClientBuilder`] to set options.
+//! * Read and write nodes: each operation is a method on [`Client`].
+//! * Change several nodes atomically: [`Client::multi`].
+//! * Watch for changes: [`OneshotWatch`] fires once and [`PersistentWatch`] keeps firing. The
+//!   [`watch`] module compares them.
+//! * Monitor the session: [`Client::state`] and [`Client::state_changes`].
+//! * Retry requests after connection loss: the [`retry`] module.
+//! * Observe errors from background tasks: [`Client::background_errors`].
+//! * Check whether a failed request took effect: [`Error::outcome`].
+//! * Control access to nodes: [`Acl`], [`Client::add_auth`] and `digest_id`.
+//! * Choose ACLs by path: [`Client::with_acl_by_path`].
+//! * Validate requests before they are sent: [`SchemaSet`].
+//! * Connect over TLS: `ClientBuilder::tls`.
+//! * Compress data in a Curator-compatible format: `Client::with_gzip`.
+//! * Track ensemble membership changes: [`ClientBuilder::follow_ensemble`] and
+//!   [`Client::update_hosts`].
+//! * Shut down: [`Client::close`]. See [`Client`] for what happens if you don't call it.
 //!
-//! # The log
+//! # Logging
 //!
-//! The crates of this project write to [`tracing`](https://docs.rs/tracing). At the level `WARN` they name servers that cannot be reached,
-//! at `INFO` each change of the session's state, at `DEBUG` each request, without its data. A subscriber such as that of the crate
-//! `tracing-subscriber` shows it.
+//! This crate and its companion crates log through [`tracing`](https://docs.rs/tracing):
+//! unreachable servers at `WARN`, session state changes at `INFO`, and each request (without its
+//! data) at `DEBUG`. Install a subscriber, such as one from `tracing-subscriber`, to see the
+//! output.
 //!
 //! # Cargo features
 //!
-//! None is on by default. `rustls` adds `ClientBuilder::tls`, `gzip` adds `Client::with_gzip`, and `digest` adds `digest_id`.
+//! No features are enabled by default.
 //!
-//! # What is elsewhere
+//! * `rustls` enables `ClientBuilder::tls`.
+//! * `gzip` enables `Client::with_gzip`.
+//! * `digest` enables `digest_id`.
 //!
-//! Locks are in the crate `zk-recipes`. There is no SASL.
+//! # Scope
+//!
+//! Locks and other recipes are in the `zk-recipes` crate. SASL authentication is not supported.
 
 mod background;
 mod builder;

@@ -1,4 +1,4 @@
-//! `ErrorListeners`: who is told of errors in the background, and what.
+//! Delivery of background errors to subscribers.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -10,16 +10,17 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// How many wait for a reader. What does not fit is in the log.
+/// The number of errors buffered per subscriber. Any more are only logged.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// Something in the background failed, and nobody else is told. From [`Client::background_errors`](crate::Client::background_errors).
+/// An error from a background task, yielded by
+/// [`Client::background_errors`](crate::Client::background_errors).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackgroundError {
-    /// What that means, for people.
+    /// A human-readable description of the failure and its consequence.
     pub context: &'static str,
-    /// What failed, on which path, and why.
+    /// The underlying error.
     pub error: Arc<dyn StdError + Send + Sync>,
 }
 
@@ -29,10 +30,10 @@ impl fmt::Display for BackgroundError {
     }
 }
 
-/// Without a source: the text has it.
+/// `source` returns `None` because the message already includes the underlying error.
 impl StdError for BackgroundError {}
 
-/// Those who listen; `None` once the client is closed.
+/// The subscribers to background errors; `None` once the client is closed.
 #[derive(Debug)]
 pub(crate) struct ErrorListeners(Mutex<Option<Vec<mpsc::Sender<BackgroundError>>>>);
 
@@ -60,7 +61,7 @@ impl ErrorListeners {
         }
     }
 
-    /// Ends all streams, behind what they still have.
+    /// Ends all streams. Errors that are already buffered are still delivered.
     pub(crate) fn close(&self) {
         *self.lock() = None;
     }
@@ -70,17 +71,18 @@ impl ErrorListeners {
     }
 }
 
-/// A stream of errors. From [`Client::background_errors`](crate::Client::background_errors).
+/// A stream of background errors, returned by
+/// [`Client::background_errors`](crate::Client::background_errors).
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct BackgroundErrors(mpsc::Receiver<BackgroundError>);
 
 impl BackgroundErrors {
-    /// The next error; `None` once the client is closed or gone.
+    /// Waits for the next error. Returns `None` once the client is closed or dropped.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe. No error is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<BackgroundError> {
         self.0.recv().await
     }

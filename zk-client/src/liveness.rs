@@ -1,5 +1,7 @@
-//! What handles know of a session without its task: until when it can be relied on, and whether the task runs at all. Numbers
-//! that the task writes and anybody reads, without a lock. It must not know how they come about; that is `core`.
+//! Lock-free session status that the session task publishes to client handles.
+//!
+//! Handles use it to check the session's deadlines and to detect a stalled task. The values are
+//! computed in `core`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,41 +11,43 @@ use tokio::time::Instant;
 
 use crate::session::SessionState;
 
-/// A busy machine may keep a task from running for so long.
+/// The scheduling delay to tolerate on a busy machine before reporting a stall.
 const SCHEDULING_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// What is stored for a session that was declared over: every clock has passed it.
+/// The `expiry_ms` value of a session that was declared expired. It is always in the past.
 const DECLARED_EXPIRED: u64 = 0;
 
-/// What handles must know at once, without the driver's task: until when the session can be trusted (the task may not have
-/// run since the process was stopped), and how often requests were lost.
+/// Session deadlines and counters that handles can read without involving the session task.
+///
+/// The task may not have run recently, for example after the process was paused, so handles compare
+/// the deadlines with the clock themselves. Times are in milliseconds since `origin`, and
+/// `u64::MAX` means no deadline.
 #[derive(Debug)]
 pub(crate) struct Liveness {
     origin: Instant,
-    /// Milliseconds after `origin` from which on the session is given up; `u64::MAX` for none.
+    /// When the client considers the session expired.
     expiry_ms: AtomicU64,
-    /// Milliseconds after `origin` from which on a server may have ended it; `u64::MAX` for none.
+    /// The earliest time at which the ensemble could expire the session.
     safety_deadline_ms: AtomicU64,
-    /// Milliseconds after `origin` from which on a server may have ended it, or its connection counts as dead; `u64::MAX`
-    /// for none.
+    /// When the connection counts as dead or the session may have expired, whichever is first.
     health_deadline_ms: AtomicU64,
     /// The number of live `QuorumHeartbeat`s.
     holders: AtomicUsize,
     /// Notified when `safety_deadline_ms` changes while there are holders.
     extended: Notify,
-    /// How often requests were lost with their connection or session.
+    /// How many times requests were lost along with their connection or session.
     loss_count: AtomicU64,
-    /// The client is over, and its last session is known to be.
+    /// The client has terminated and its last session is known to have ended.
     close_confirmed: AtomicBool,
-    /// The runtime has ended, and the client with it.
+    /// The client terminated because its runtime shut down.
     runtime_shut_down: AtomicBool,
-    /// The timeout of the session, in milliseconds: what was asked for, until a server grants another one.
+    /// The negotiated session timeout, or the requested one before the first handshake.
     timeout_ms: AtomicU64,
-    /// Milliseconds after `origin` by which the task runs again, whatever happens.
+    /// The latest time by which the session task is due to run again.
     next_wake_ms: AtomicU64,
-    /// For how many milliseconds the task could not run, where the session may be lost by that; 0 for none.
+    /// The duration of a task stall that may have expired the session, or 0 if there was none.
     stall_ms: AtomicU64,
-    /// Tells those who wait for the task itself that it does not run.
+    /// Wakes callers that are waiting on the session task when it is found to be stalled.
     stalled: Notify,
 }
 
@@ -66,7 +70,7 @@ impl Liveness {
         }
     }
 
-    /// Counts a holder. Returns true if it is the only one.
+    /// Registers a heartbeat holder. Returns true if it is the only one.
     pub(crate) fn add_holder(&self) -> bool {
         self.holders.fetch_add(1, Ordering::SeqCst) == 0
     }
@@ -87,22 +91,21 @@ impl Liveness {
         &self.extended
     }
 
-    /// By when the task runs again.
     pub(crate) fn set_next_wake(&self, next_wake_ms: u64) {
         self.next_wake_ms.store(next_wake_ms, Ordering::Relaxed);
     }
 
-    /// Whether the task should have run.
+    /// Returns true if the session task has missed its next wakeup.
     pub(crate) fn is_overdue(&self) -> bool {
         self.origin.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
     }
 
-    /// Says for how long the task could not run, until its connection has outlived that.
+    /// Records the duration of a stall. The task clears it once the connection has survived.
     pub(crate) fn set_stall(&self, ms: Option<u64>) {
         self.stall_ms.store(ms.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// For how many milliseconds the task could not run, if that explains why no server is heard.
+    /// Returns the duration of an ongoing or recent stall that could explain missing replies.
     pub(crate) fn stall_ms(&self) -> Option<u64> {
         let next_wake = Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed));
         let late = self.origin.elapsed().saturating_sub(next_wake);
@@ -120,7 +123,7 @@ impl Liveness {
         &self.stalled
     }
 
-    /// The client is over; whether a server has ended its session.
+    /// Records, on termination, whether the session is known to have ended on the server.
     pub(crate) fn set_close_confirmed(&self, confirmed: bool) {
         self.close_confirmed.store(confirmed, Ordering::Release);
     }
@@ -145,7 +148,10 @@ impl Liveness {
         self.close_confirmed.load(Ordering::Acquire)
     }
 
-    /// The moments in the order in which they come. True if the session was [declared over](Self::declare_expired) meanwhile.
+    /// Publishes new deadlines.
+    ///
+    /// Returns true if the session was [declared expired](Self::declare_expired) since the previous
+    /// call.
     #[must_use]
     pub(crate) fn set_deadlines(
         &self,
@@ -166,7 +172,10 @@ impl Liveness {
         self.expiry_ms.swap(expiry_ms, Ordering::AcqRel) == DECLARED_EXPIRED
     }
 
-    /// Takes it for a fact that the session is over, if the clock says so; whoever [sets](Self::set_deadlines) the moments next is told.
+    /// Marks the session as expired if its deadline has passed. Returns true if this call did so.
+    ///
+    /// The next call to [`set_deadlines`](Self::set_deadlines) reports the expiry to the session
+    /// task.
     pub(crate) fn declare_expired(&self) -> bool {
         let expiry_ms = self.expiry_ms.load(Ordering::Acquire);
         expiry_ms != DECLARED_EXPIRED
@@ -182,7 +191,7 @@ impl Liveness {
                 .is_ok()
     }
 
-    /// How long until the session is given up if nothing is heard; `None` without one.
+    /// Returns the time until the session expires locally, or `None` if there is no live session.
     pub(crate) fn expires_in(&self) -> Option<Duration> {
         match self.expiry_ms.load(Ordering::Acquire) {
             DECLARED_EXPIRED | u64::MAX => None,
@@ -190,12 +199,12 @@ impl Liveness {
         }
     }
 
-    /// How long until the session is in doubt if nothing is heard; nothing if there is no session.
+    /// Returns the time until the health deadline, or zero if there is no session.
     pub(crate) fn healthy_for(&self) -> Duration {
         self.time_until(&self.health_deadline_ms)
     }
 
-    /// How long until a server may end the session if nothing is answered; nothing if there is no session.
+    /// Returns the time until the safety deadline, or zero if there is no session.
     pub(crate) fn safe_for(&self) -> Duration {
         self.time_until(&self.safety_deadline_ms)
     }
@@ -207,8 +216,10 @@ impl Liveness {
         }
     }
 
-    /// Requests carry this number from their first poll on: one that was under way when others were lost must not be
-    /// sent after them (fs C18).
+    /// Returns how many times requests have been lost.
+    ///
+    /// Each request records this count when it is first polled. A request that was already pending
+    /// when others were lost must not be sent after them (fs C18).
     pub(crate) fn loss_count(&self) -> u64 {
         self.loss_count.load(Ordering::Acquire)
     }
@@ -217,7 +228,7 @@ impl Liveness {
         self.loss_count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Whether the client's own clock has passed the moment at which the session is given up.
+    /// Returns true if the session has expired according to the local clock.
     pub(crate) fn is_expired(&self) -> bool {
         self.has_passed(self.expiry_ms.load(Ordering::Acquire))
     }
@@ -227,8 +238,10 @@ impl Liveness {
     }
 }
 
-/// A state, and what `read` says of it. The two are published one after the other: what `read` saw while the state
-/// changed may be of either, and is looked at again.
+/// Returns the session state together with a matching result of `read`.
+///
+/// The state and the liveness values are not published atomically. If the state changes during
+/// `read`, the value could belong to either state, so the read is retried.
 pub(crate) fn read_consistent<T>(
     mut state: impl FnMut() -> SessionState,
     mut read: impl FnMut() -> T,
@@ -258,7 +271,8 @@ mod tests {
             read_only: false,
         };
         let lost = SessionState::Lost { session };
-        // The session is over by the clock; its task says so, and takes the mark away, between two looks.
+        // The session has expired by the clock. Between the two state reads, the task publishes
+        // `Lost` and clears the expiry deadline.
         let mut states = [connected, lost, lost].into_iter();
         let mut expired = [false, false].into_iter();
         let (state, expired) =
@@ -266,7 +280,7 @@ mod tests {
         assert_eq!(
             (state, expired),
             (lost, false),
-            "not a session that lives again"
+            "an expired session must not be reported as connected again"
         );
     }
 
@@ -288,17 +302,23 @@ mod tests {
     fn fs_k3_declared_expiry_is_reported_to_task_once() {
         let origin = Instant::now()
             .checked_sub(Duration::from_secs(1))
-            .expect("the machine runs for longer");
+            .expect("system uptime exceeds one second");
         let liveness = Liveness::new(origin);
-        assert!(!liveness.declare_expired(), "there is none");
+        assert!(!liveness.declare_expired(), "there is no session to expire");
         assert!(!liveness.set_deadlines(2_000, 2_000, 3_600_000));
-        assert!(!liveness.declare_expired(), "it is not");
+        assert!(
+            !liveness.declare_expired(),
+            "the deadline has not passed yet"
+        );
         assert!(!liveness.set_deadlines(900, 900, 900));
         assert!(liveness.is_expired() && liveness.expires_in() == Some(Duration::ZERO));
         assert!(liveness.declare_expired());
-        assert!(!liveness.declare_expired(), "once is enough");
+        assert!(
+            !liveness.declare_expired(),
+            "expiry must be declared only once"
+        );
         assert!(liveness.is_expired() && liveness.expires_in().is_none());
-        // The task hears of it, once, whatever it heard from the server.
+        // The task is notified exactly once, even if a server reply has extended the deadlines.
         assert!(liveness.set_deadlines(2_000, 2_000, 3_600_000));
         assert!(!liveness.set_deadlines(2_000, 2_000, 3_600_000));
     }

@@ -1,14 +1,15 @@
-//! The address by which this host is known to others: what recipes put into nodes whose content nobody asked for.
+//! Lookup of this host's IP address, the default payload for recipe nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
 
-/// The local address as text: Curator's default payload, by which an operator sees whose a lock node is.
+/// Returns this host's outbound IP address as text, or the loopback address if there is no network.
 ///
-/// The address from which this host would reach others, without sending anything; the loopback address on a host
-/// without a network. Found once, as with Curator: it costs five system calls, and every acquire of a lock asks.
+/// This is Curator's default payload, which shows operators which host owns a lock node. As in
+/// Curator, the result is cached: the lookup takes five system calls and every lock acquisition
+/// needs it.
 pub(crate) fn local_address() -> Bytes {
     static CACHED: OnceLock<Bytes> = OnceLock::new();
     if let Some(cached) = CACHED.get() {
@@ -16,14 +17,15 @@ pub(crate) fn local_address() -> Bytes {
     }
     match outbound_address() {
         Some(address) => CACHED.get_or_init(|| address.to_string().into()).clone(),
-        // The network may come up later: not remembered.
+        // Don't cache the fallback, because the network may come up later.
         None => Bytes::from(IpAddr::V4(Ipv4Addr::LOCALHOST).to_string()),
     }
 }
 
-/// The address that the routing table gives this host.
+/// Returns the source address that the routing table selects for outbound traffic.
 fn outbound_address() -> Option<IpAddr> {
-    // Connecting a datagram socket only asks the routing table. The targets are documentation addresses.
+    // Connecting a UDP socket only consults the routing table and sends nothing. The targets are
+    // addresses reserved for documentation.
     let v4 = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
         socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
@@ -46,8 +48,12 @@ mod tests {
     #[test]
     fn default_payload_is_ip_address() {
         let address = local_address();
-        let text = std::str::from_utf8(&address).expect("text");
+        let text = std::str::from_utf8(&address).expect("the address is valid UTF-8");
         assert!(text.parse::<IpAddr>().is_ok());
-        assert_eq!(local_address(), address, "found once");
+        assert_eq!(
+            local_address(),
+            address,
+            "repeated lookups must return the same address"
+        );
     }
 }

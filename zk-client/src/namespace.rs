@@ -1,8 +1,8 @@
-//! Views of a client: the same session seen from below another root, with other retries, with other defaults for what it creates;
-//! or that session alone, and none that follows it.
+//! Client views: handles that share a session but differ in namespace, retry policy, defaults or
+//! session pinning.
 //!
-//! Making a view costs no round trip. What a view does to paths is in `view`; the one operation here, `ensure_namespace`, is made
-//! of those in `ops`.
+//! Creating a view needs no round trip. Path translation is in `view`. The only operation here,
+//! `ensure_namespace`, is built on those in `ops`.
 
 use std::sync::Arc;
 
@@ -18,8 +18,11 @@ use crate::schema::SchemaSet;
 use crate::view::{AclRule, View};
 
 impl Client {
-    /// The same session seen from below `path`: every path of the view's operations and events is relative to it. Cheap;
-    /// nothing is sent, and the node need not exist (see [`ensure_namespace`](Self::ensure_namespace)). Views nest.
+    /// Returns a view of the same session that is rooted at `path`.
+    ///
+    /// All paths in the view's operations and watch events are relative to `path`. Creating a view
+    /// is cheap: nothing is sent, and the node does not have to exist (see
+    /// [`ensure_namespace`](Self::ensure_namespace)). Namespaces can be nested.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -35,7 +38,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The path is malformed.
+    /// Fails if `path` is malformed.
     #[doc(alias("usingNamespace", "namespace", "chroot"))]
     pub fn with_namespace<'p>(&self, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
@@ -44,8 +47,11 @@ impl Client {
         Ok(self.with_view(self.view().with_namespace(path)))
     }
 
-    /// A view whose operations are repeated as `retry` says and as [the table](crate::retry) allows, in place of what the client
-    /// does [by default](crate::retry#by-default). `retry` is a policy, or a [`Retry`] where a deadline is wanted.
+    /// Returns a view that retries operations according to `retry` instead of the [default
+    /// behavior](crate::retry#by-default).
+    ///
+    /// Pass a retry policy, or a [`Retry`] to add a deadline. The [`retry`](crate::retry) module
+    /// lists which operations can be retried.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -57,15 +63,15 @@ impl Client {
     /// use zk_client::retry::{ExponentialBackoff, Retry};
     ///
     /// let policy = ExponentialBackoff::new(Duration::from_millis(50), 8);
-    /// let patient = client.with_retry(Retry::new(policy).deadline(Duration::from_secs(30)));
-    /// patient.get_data("/config").await?;
+    /// let retrying = client.with_retry(Retry::new(policy).deadline(Duration::from_secs(30)));
+    /// retrying.get_data("/config").await?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Panics
     ///
-    /// Operations of a view that has a deadline panic outside of a tokio runtime with a clock. All others may be awaited
-    /// anywhere.
+    /// If `retry` has a deadline, the view's operations panic when polled outside a tokio runtime
+    /// with the time driver enabled. Without a deadline, they can be awaited on any executor.
     #[must_use]
     #[doc(alias("retryPolicy", "KazooRetry"))]
     pub fn with_retry(&self, retry: impl Into<Retry>) -> Self {
@@ -73,13 +79,13 @@ impl Client {
         self.with_view(self.view().clone().with_retries(retries))
     }
 
-    /// A view whose operations fail with the first error: for the inside of a loop of your own.
+    /// Returns a view that never retries operations, for use inside your own retry loop.
     #[must_use]
     pub fn without_retries(&self) -> Self {
         self.with_view(self.view().clone().with_retries(RetryMode::Off))
     }
 
-    /// A view with another default payload; see [`default_data`](Self::default_data).
+    /// Returns a view that uses `data` as its [`default_data`](Self::default_data).
     #[must_use]
     #[doc(alias = "defaultData")]
     pub fn with_default_data(&self, data: impl IntoData) -> Self {
@@ -89,8 +95,11 @@ impl Client {
         })
     }
 
-    /// A view whose creates give this access list to nodes, and to the parents made for them, unless the create names another
-    /// one. Without it anyone may do anything. It must not be empty: the creates would be refused.
+    /// Returns a view that uses `acl` as the default ACL for new nodes.
+    ///
+    /// The ACL also applies to automatically created parents. An ACL set on an individual create
+    /// takes precedence. Without a default ACL, new nodes are open to everyone. `acl` must not be
+    /// empty, or creates will fail.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -113,8 +122,11 @@ impl Client {
         })
     }
 
-    /// The same, with an access list that follows from the path: `rule` is asked for each node that is created, parents included, unless the create names
-    /// a list. It is given the path as a view without a [namespace](Self::with_namespace) has it, without a sequence number.
+    /// Returns a view that chooses the default ACL for new nodes by path.
+    ///
+    /// `rule` is called for every node created, including parents, unless the create sets an ACL
+    /// explicitly. The path passed to `rule` includes the [namespace](Self::with_namespace), but
+    /// not the chroot or a sequence number.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -145,11 +157,15 @@ impl Client {
         })
     }
 
-    /// A view that does with nodes only what these schemas allow. Everything else fails before it is sent, with an error that names the schema and
-    /// the path. [`SchemaSet`] has an example.
+    /// Returns a view that validates requests against `schemas` before sending them.
     ///
-    /// Schemas are for the paths that a view without a [namespace](Self::with_namespace) has. They are asked when nodes are created, set, deleted or
-    /// watched, also in a transaction; not for parents that a create makes, nor for what the client does in the background.
+    /// A request that violates a schema fails with an error that names the schema and the path. See
+    /// [`SchemaSet`] for an example.
+    ///
+    /// Schemas are matched against paths that include the [namespace](Self::with_namespace) but not
+    /// the chroot. They are checked when a node is created, set, deleted or watched, including
+    /// inside a multi. They are not checked for automatically created parents or for the client's
+    /// background operations.
     #[must_use]
     #[doc(alias = "schemaSet")]
     pub fn with_schemas(&self, schemas: SchemaSet) -> Self {
@@ -159,8 +175,10 @@ impl Client {
         })
     }
 
-    /// A view that compresses the data of nodes when it creates or sets them, and decompresses them when it reads, as Java Curator does with
-    /// `compressed()` and `decompressed()`. Needs the feature `gzip`.
+    /// Returns a view that compresses node data on writes and decompresses it on reads.
+    ///
+    /// The format is compatible with Curator's `compressed()` and `decompressed()`. Requires the
+    /// `gzip` feature.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -175,11 +193,14 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// Data that are not compressed are read as they are, so this can begin on nodes that are there; Curator fails on them. What cannot be decompressed
-    /// is an error of the kind [`BadGzip`](crate::ErrorKind::BadGzip), and so is what would have more bytes than an
-    /// [answer](crate::ClientBuilder::max_reply_bytes) may have. `data_length` of a [`Stat`](crate::Stat) is that of the compressed data.
+    /// Unlike in Curator, uncompressed data is returned as is, so you can enable compression for
+    /// existing nodes. A read fails with [`BadGzip`](crate::ErrorKind::BadGzip) if the data is
+    /// corrupt or decompresses to more than
+    /// [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes). The `data_length` in a
+    /// [`Stat`](crate::Stat) is the compressed size.
     ///
-    /// The recipes of `zk-recipes` read and write as the client that they are given does. Whoever shares their nodes has to do the same.
+    /// Recipes in `zk-recipes` inherit this setting from the client they are given. All clients
+    /// that share a recipe's nodes must use the same setting.
     #[cfg(feature = "gzip")]
     #[must_use]
     #[doc(alias(
@@ -195,10 +216,12 @@ impl Client {
         })
     }
 
-    /// A view whose requests are sent in this session only. Once it is over they fail, as not done, with
-    /// [`SessionExpired`](crate::ErrorKind::SessionExpired), where those of other views wait for the next session. For whoever
-    /// does something in several steps that must all belong to one session, such as to take a lock and to create an ephemeral
-    /// node under it.
+    /// Returns a view that is pinned to `session`.
+    ///
+    /// Once that session has ended, the view's requests fail with
+    /// [`SessionExpired`](crate::ErrorKind::SessionExpired) without taking effect, instead of
+    /// waiting for the next session. Use this when several steps must all run in the same session,
+    /// such as acquiring a lock and then creating an ephemeral node while holding it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -208,10 +231,10 @@ impl Client {
     /// # client.create("/workers", "").await?;
     /// use zk_client::CreateMode;
     ///
-    /// let this_session = client.with_session(client.session_id());
-    /// this_session.create("/workers/a", "").mode(CreateMode::Ephemeral).await?;
-    /// // Fails if the session of the first one is lost.
-    /// this_session.create("/workers/b", "").mode(CreateMode::Ephemeral).await?;
+    /// let pinned = client.with_session(client.session_id());
+    /// pinned.create("/workers/a", "").mode(CreateMode::Ephemeral).await?;
+    /// // Fails if the session that created the first node has expired.
+    /// pinned.create("/workers/b", "").mode(CreateMode::Ephemeral).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -222,9 +245,11 @@ impl Client {
         })
     }
 
-    /// What recipes put into nodes whose content nobody asked for: this host's address as text, as Curator's
-    /// `defaultData` is, unless [`with_default_data`](Self::with_default_data) says otherwise. Empty bytes given to a
-    /// create are empty, not this.
+    /// Returns the data that recipes store in their nodes when the caller provides none.
+    ///
+    /// Like Curator's `defaultData`, this is the host's IP address as text, unless overridden with
+    /// [`with_default_data`](Self::with_default_data). It is never substituted for empty data
+    /// passed to a create.
     #[doc(alias = "getDefaultData")]
     pub fn default_data(&self) -> Bytes {
         self.view()
@@ -233,30 +258,34 @@ impl Client {
             .unwrap_or_else(local_address)
     }
 
-    /// The root of this view as the server knows it; `/` for none.
+    /// Returns the server-side path of this view's root, or `/` if it has no chroot or namespace.
     #[doc(alias("getNamespace", "chroot"))]
     pub fn root(&self) -> ZPathBuf {
-        ZPathBuf::new(self.view().root()).expect("roots are joined from checked paths only")
+        ZPathBuf::new(self.view().root()).expect("the root is built from validated paths")
     }
 
-    /// Creates the node at the root of this view, and its missing ancestors, as containers: they go away again some time
-    /// after their last child did. What the connect string names as chroot is not created: ZooKeeper's clients leave
+    /// Creates this view's root node and any missing ancestors.
+    ///
+    /// They are created as container nodes, so the server deletes them some time after their last
+    /// child is removed. The chroot from the connect string is not created; ZooKeeper clients leave
     /// that to the administrator.
     ///
     /// # Errors
     ///
-    /// As those of a create; a node that exists already is success. `NO_NODE` if the chroot does not exist.
+    /// Fails for the same reasons as a create, except that an existing node is not an error.
+    /// Returns `NoNode` if the chroot does not exist.
     ///
     /// # Cancellation
     ///
-    /// Safe: ancestors that were made so far may stay, empty, until the server collects them.
+    /// Cancel safe. Ancestors that were already created may remain, empty, until the server deletes
+    /// them.
     #[doc(alias("EnsurePath", "createContainers", "ensure_path"))]
     pub async fn ensure_namespace(&self) -> Result<(), Error> {
         let mut budget = self.retry_budget();
         let created = make_path(self, "/", CreateMode::Container, None, &mut budget).await;
         let error = match created {
             Ok(true) => return Ok(()),
-            // The root is that of the connect string, which is not ours to make.
+            // The root is the chroot, which the client never creates.
             Ok(false) => match self.exists("/").await {
                 Ok(Some(_)) => return Ok(()),
                 Ok(None) => {
@@ -271,12 +300,12 @@ impl Client {
         Err(error.with_method("ensure_namespace"))
     }
 
-    /// The view that the connect string asked for, under the same policy.
+    /// Returns a view rooted at the chroot, without the namespace but with the same options.
     pub(crate) fn base_view(&self) -> Self {
         self.with_view(self.view().base())
     }
 
-    /// The view that sees what the server sees, without a policy.
+    /// Returns a view with no chroot, namespace or retries.
     pub(crate) fn bare_view(&self) -> Self {
         self.with_view(View::default().with_retries(RetryMode::Off))
     }

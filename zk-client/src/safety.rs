@@ -1,4 +1,4 @@
-//! The handle side of the quorum heartbeat. `core::quorum` has the rule.
+//! The public API for quorum heartbeats. The algorithm is in `core::quorum`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use crate::Client;
 use crate::driver::mailbox::Control;
 use crate::liveness::Liveness;
 
-/// Keeps the session's [safety deadline](Client::safe_for) ahead of the clock until it is dropped.
+/// A guard that keeps extending the session's [safety deadline](Client::safe_for) until dropped.
 ///
-/// The locks, elections and queue deliveries of `zk-recipes` hold one for you. Use it directly to
+/// The locks, elections and queue deliveries in `zk-recipes` hold one for you. Use it directly to
 /// build your own recipe on ephemeral nodes:
 ///
 /// ```
@@ -49,12 +49,13 @@ impl Drop for QuorumHeartbeat {
 
 impl Client {
     /// Starts the quorum heartbeat, which extends [`safe_for`](Self::safe_for) until the returned
-    /// value is dropped.
+    /// guard is dropped.
     ///
-    /// A heartbeat is a multi that only checks a node: it changes nothing, but is committed and
-    /// logged like a write. All holders in a session share one. It is sent only once `safe_for` is
-    /// down to half the session timeout, which takes up to about a dozen heartbeats per session
-    /// timeout, and none while the application's own writes do the job.
+    /// A heartbeat is a multi that only checks a node. It changes nothing, but is committed and
+    /// logged like a write. All guards in a session share the same heartbeats. One is sent only
+    /// when `safe_for` drops to half the session timeout. This results in up to about a dozen
+    /// heartbeats per session timeout, and none while the application's own writes keep extending
+    /// the deadline.
     pub fn quorum_heartbeat(&self) -> QuorumHeartbeat {
         let shared = self.shared();
         if shared.liveness.add_holder() {
@@ -67,11 +68,11 @@ impl Client {
     /// Waits until a quorum has recently confirmed `session`. Returns false if the session ends
     /// first.
     ///
-    /// This sends nothing if [`safe_for`](Self::safe_for) is more than a third of the session
-    /// timeout. Otherwise it runs the [heartbeat](Self::quorum_heartbeat), which normally achieves
-    /// that in one or two commits. If commits are too slow for that, any deadline in the future
-    /// will do. It keeps waiting while there is no quorum, or while a commit takes longer than
-    /// about a quarter of the session timeout.
+    /// If [`safe_for`](Self::safe_for) already exceeds a third of the session timeout, this returns
+    /// without sending anything. Otherwise it runs the [heartbeat](Self::quorum_heartbeat), which
+    /// normally reaches that margin in one or two commits. If commits are too slow to reach it, any
+    /// safety deadline in the future is accepted. The call keeps waiting while there is no quorum,
+    /// or while commits take longer than about a quarter of the session timeout.
     ///
     /// # Cancellation
     ///
@@ -84,12 +85,14 @@ impl Client {
             let extended = liveness.extended().notified();
             let previous = std::mem::replace(&mut deadline, liveness.safety_deadline());
             extensions += u32::from(deadline != previous);
-            // The first extension may only confirm old evidence. The second is as good as it gets.
+            // The first extension may only confirm old evidence. After the second, waiting longer
+            // would not improve the margin.
             let required = match extensions {
                 0 | 1 => self.session_timeout() / 3,
                 _ => Duration::ZERO,
             };
-            // The clock before the state: if that still names this session, so did the clock.
+            // Read the deadline before the state. If the state still refers to this session, the
+            // deadline did too.
             let is_safe = self.safe_for() > required;
             if self.state().session_id() != Some(session) {
                 return false;

@@ -1,6 +1,6 @@
-//! Schemas: what programs may do with which nodes. Whoever breaks a rule is told before anything is sent.
+//! Schemas: per-path rules that requests are validated against before they are sent.
 //!
-//! Pure: a set of rules, and one question for each kind of request. Servers know nothing of them, so they bind only the views that have them.
+//! Validation is purely client-side, so schemas only constrain the views that they are attached to.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zk_proto::{CreateMode, PathError, ZPath};
 
-/// Whether nodes may be of a kind.
+/// Whether a [`Schema`] allows, requires or forbids a node property, such as being ephemeral.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Allowance {
-    /// They may or may not.
+    /// The property is optional.
     #[default]
     Can,
-    /// All are.
+    /// The property is required.
     Must,
-    /// None is.
+    /// The property is forbidden.
     Cannot,
 }
 
 type Validator = Arc<dyn Fn(&str, &[u8]) -> Result<(), String> + Send + Sync>;
 
-/// What may be done with the nodes at certain paths. For a [`SchemaSet`], whose page has an example.
+/// The rules for nodes that match a path pattern. See [`SchemaSet`] for an example.
 #[derive(Clone)]
 pub struct Schema {
     name: String,
@@ -36,12 +36,15 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Rules for a path, which allow everything so far. In the path `*` stands for any one name, and `**` for any number of names: `/workers/*` is
-    /// each child of `/workers`, and `/app/**` is `/app` with all below it. The name is for people.
+    /// Creates a schema for the pattern `path` that initially allows everything.
+    ///
+    /// In the pattern, `*` matches exactly one path segment and `**` matches zero or more. For
+    /// example, `/workers/*` matches each child of `/workers`, and `/app/**` matches `/app` and all
+    /// its descendants. `name` identifies the schema in error messages.
     ///
     /// # Errors
     ///
-    /// The path is malformed.
+    /// Fails if `path` is malformed.
     pub fn new(name: impl Into<String>, path: &str) -> Result<Self, PathError> {
         Ok(Self {
             name: name.into(),
@@ -55,39 +58,42 @@ impl Schema {
         })
     }
 
-    /// What the nodes are for. It is part of the error when a rule is broken.
+    /// Sets a description of the nodes' purpose, which is included in violation errors.
     pub fn documentation(mut self, text: impl Into<String>) -> Self {
         self.documentation = text.into();
         self
     }
 
-    /// Whether they are created as ephemeral ones.
+    /// Sets whether matching nodes can, must or cannot be ephemeral.
     pub fn ephemeral(mut self, allowance: Allowance) -> Self {
         self.ephemeral = allowance;
         self
     }
 
-    /// Whether they are created with a sequence number.
+    /// Sets whether matching nodes can, must or cannot be sequential.
     pub fn sequential(mut self, allowance: Allowance) -> Self {
         self.sequential = allowance;
         self
     }
 
-    /// They may not be watched.
+    /// Forbids watching matching nodes.
     #[doc(alias = "watched")]
     pub fn cannot_be_watched(mut self) -> Self {
         self.can_be_watched = false;
         self
     }
 
-    /// They may not be deleted.
+    /// Forbids deleting matching nodes.
     #[doc(alias = "canBeDeleted")]
     pub fn cannot_be_deleted(mut self) -> Self {
         self.can_be_deleted = false;
         self
     }
 
-    /// Looks at the data, with the path, whenever such a node is created or set. An error says what is wrong with them.
+    /// Sets a validator that is called with the path and data whenever a matching node is created
+    /// or set.
+    ///
+    /// To reject the data, the validator returns an error message that describes the problem.
     #[doc(alias = "SchemaValidator")]
     pub fn data(
         mut self,
@@ -104,7 +110,8 @@ impl Schema {
     fn matches(&self, path: &str) -> bool {
         let (pattern, path) = (segments(&self.path), segments(path));
         let (mut pattern_index, mut path_index) = (0, 0);
-        // The last `**`, and how many names it and all before it stand for.
+        // The index of the last `**`, and the number of path segments matched up to and including
+        // it.
         let mut backtrack = None;
         while let Some(name) = path.get(path_index) {
             match (pattern.get(pattern_index), backtrack) {
@@ -144,13 +151,13 @@ impl fmt::Debug for Schema {
             .field("path", &self.path)
             .field("ephemeral", &self.ephemeral)
             .field("sequential", &self.sequential)
-            .field("is_watched", &self.can_be_watched)
-            .field("is_deleted", &self.can_be_deleted)
+            .field("can_be_watched", &self.can_be_watched)
+            .field("can_be_deleted", &self.can_be_deleted)
             .finish_non_exhaustive()
     }
 }
 
-/// What may be done with nodes, by their paths. For [`Client::with_schemas`](crate::Client::with_schemas).
+/// A set of [`Schema`]s to enforce with [`Client::with_schemas`](crate::Client::with_schemas).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -175,7 +182,8 @@ impl fmt::Debug for Schema {
 /// # Ok(()) }
 /// ```
 ///
-/// Of several schemas for one path the first one counts, and one without `*` goes before the others. What has no schema is allowed.
+/// If several schemas match a path, an exact path takes precedence over wildcard patterns;
+/// otherwise the first match wins. By default, paths that match no schema are unrestricted.
 #[derive(Clone, Debug, Default)]
 pub struct SchemaSet {
     schemas: Vec<Schema>,
@@ -183,7 +191,7 @@ pub struct SchemaSet {
 }
 
 impl SchemaSet {
-    /// These rules.
+    /// Creates a set from the given schemas.
     pub fn new(schemas: impl IntoIterator<Item = Schema>) -> Self {
         let mut schemas: Vec<_> = schemas.into_iter().collect();
         schemas.sort_by_key(|schema| !schema.is_exact());
@@ -193,7 +201,7 @@ impl SchemaSet {
         }
     }
 
-    /// Allows nothing at paths that have no schema.
+    /// Rejects requests for paths that match no schema.
     #[doc(alias = "useDefaultSchema")]
     pub fn deny_unmatched(mut self) -> Self {
         self.deny_unmatched = true;
@@ -205,14 +213,14 @@ impl SchemaSet {
             None if self.deny_unmatched => Err(SchemaViolation {
                 schema: String::new(),
                 pattern: path.to_owned(),
-                reason: "there is no schema for this path".to_owned(),
+                reason: "no schema matches this path".to_owned(),
                 documentation: String::new(),
             }),
             found => Ok(found),
         }
     }
 
-    /// Whether a program may do this with the node at `path`.
+    /// Checks whether `action` is allowed on the node at `path`.
     pub(crate) fn check(
         &self,
         path: &str,
@@ -221,21 +229,23 @@ impl SchemaSet {
         let Some(schema) = self.find_schema(path)? else {
             return Ok(());
         };
-        let is = |is: bool, allowance, kind: &str| match (is, allowance) {
-            (false, Allowance::Must) => Err(schema.violation(format!("it must be {kind}"))),
-            (true, Allowance::Cannot) => Err(schema.violation(format!("it cannot be {kind}"))),
+        let check_property = |is_set: bool, allowance, kind: &str| match (is_set, allowance) {
+            (false, Allowance::Must) => Err(schema.violation(format!("the node must be {kind}"))),
+            (true, Allowance::Cannot) => {
+                Err(schema.violation(format!("the node cannot be {kind}")))
+            }
             _ => Ok(()),
         };
         match action {
             SchemaAction::Create(mode, _) => {
-                is(mode.is_ephemeral(), schema.ephemeral, "ephemeral")?;
-                is(mode.is_sequential(), schema.sequential, "sequential")?;
+                check_property(mode.is_ephemeral(), schema.ephemeral, "ephemeral")?;
+                check_property(mode.is_sequential(), schema.sequential, "sequential")?;
             }
             SchemaAction::Watch if !schema.can_be_watched => {
-                return Err(schema.violation("it cannot be watched"));
+                return Err(schema.violation("the node cannot be watched"));
             }
             SchemaAction::Delete if !schema.can_be_deleted => {
-                return Err(schema.violation("it cannot be deleted"));
+                return Err(schema.violation("the node cannot be deleted"));
             }
             _ => {}
         }
@@ -248,7 +258,8 @@ impl SchemaSet {
     }
 }
 
-/// Behind a slash at the end there will be a sequence number: that is a name, too.
+/// Splits a path into segments. A trailing slash yields an empty segment, which stands for the
+/// sequence number that the server will append.
 fn segments(path: &str) -> Vec<&str> {
     match path.strip_prefix('/') {
         None | Some("") => Vec::new(),
@@ -256,7 +267,7 @@ fn segments(path: &str) -> Vec<&str> {
     }
 }
 
-/// What is to be done with a node. Data are as the program gave them.
+/// An operation to validate. The data is as the caller provided it, before compression.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SchemaAction<'d> {
     Create(CreateMode, &'d Bytes),
@@ -265,17 +276,19 @@ pub(crate) enum SchemaAction<'d> {
     Watch,
 }
 
-/// What a [`SchemaSet`] does not allow. It is in the error's kind, [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
+/// The error for a request that a [`SchemaSet`] does not allow.
+///
+/// It is returned inside [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchemaViolation {
-    /// The name of the schema; empty if there is none.
+    /// The name of the violated schema, or an empty string if no schema matched.
     pub schema: String,
-    /// Its path.
+    /// The schema's path pattern, or the request's path if no schema matched.
     pub pattern: String,
-    /// Which rule is broken.
+    /// A description of the violated rule.
     pub reason: String,
-    /// What the nodes are for.
+    /// The schema's [documentation](Schema::documentation).
     pub documentation: String,
 }
 
@@ -288,9 +301,12 @@ impl fmt::Display for SchemaViolation {
             documentation,
         } = self;
         if schema.is_empty() {
-            return write!(f, "{reason}, and nothing was sent");
+            return write!(f, "{reason}; the request was not sent");
         }
-        write!(f, "the schema {schema:?} of {pattern} refuses it: {reason}")?;
+        write!(
+            f,
+            "request violates schema {schema:?} for {pattern}: {reason}"
+        )?;
         if !documentation.is_empty() {
             write!(f, " ({documentation})")?;
         }

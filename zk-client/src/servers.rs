@@ -1,10 +1,10 @@
-//! `ServerList`: the list of servers that applies now.
+//! The current server list, shared between client handles.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::hosts::Host;
 
-/// The list that applies, for whoever asks. The session's task has its own.
+/// The handles' copy of the server list. The session task keeps a separate one.
 #[derive(Debug)]
 pub(crate) struct ServerList(Mutex<Arc<[Host]>>);
 
@@ -17,10 +17,13 @@ impl ServerList {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Sets the list and tells of it, in one order for all callers.
+    /// Replaces the list and calls `on_change` if it changed.
+    ///
+    /// The callback runs under the lock, so concurrent updates are reported in the order they were
+    /// applied.
     pub(crate) fn replace(&self, hosts: Vec<Host>, on_change: impl FnOnce(Arc<[Host]>)) {
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // The order means nothing.
+        // Compare as sets; the order is irrelevant.
         let is_same =
             hosts.len() == current.len() && hosts.iter().all(|host| current.contains(host));
         if !is_same {

@@ -1,5 +1,6 @@
-//! The life of a session as its user sees it: a state, and a stream of its changes. It must not know how the changes come
-//! about; that is `core`.
+//! The public session state and the stream of its changes.
+//!
+//! State transitions are decided in `core`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,59 +12,68 @@ use futures_core::Stream;
 use tokio::sync::watch;
 use zk_proto::SessionId;
 
-/// The state of a client's session. After a lost session the client opens a new one with another id; nothing that
-/// belonged to the old session, such as a lock or a watch, belongs to the new one.
+/// The state of a client's session.
+///
+/// After a session is lost, the client by default opens a new one with a different id. Locks,
+/// watches and other session state do not carry over.
 ///
 /// ```text
-///              .------------- a new session, by itself -------------.
+///              .------------- automatic new session ----------------.
 ///              v                                                    |
 /// Connecting -> Connected <-> Suspended -> Lost --------------------'
 ///                   |             |
-///                   '-- Closed, AuthFailed: the end
+///                   '-- Closed, AuthFailed (terminal)
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias("ConnectionState", "KeeperState", "KazooState", "States"))]
 pub enum SessionState {
-    /// No session yet.
+    /// No session has been established yet.
     Connecting,
-    /// The session is attached to a server, which has taken the client's credentials.
+    /// The client is connected to a server, which has accepted its credentials.
     #[doc(alias("SyncConnected", "RECONNECTED"))]
     Connected {
-        /// Which session.
+        /// The session id.
         session: SessionId,
-        /// Whether the server is cut off from its ensemble and takes no writes. Only where the builder allows such servers.
+        /// Whether the server is partitioned from its quorum and rejects writes.
+        ///
+        /// This can only be true with [`allow_read_only`](crate::ClientBuilder::allow_read_only).
         read_only: bool,
     },
-    /// The connection is lost. The session may still live: do not rely on what belongs to it, and do not give it up yet.
+    /// The connection was lost, but the session may still be alive.
+    ///
+    /// Do not rely on the session's locks and ephemeral nodes in this state, but do not assume that
+    /// they are gone either.
     #[doc(alias = "Disconnected")]
     Suspended {
-        /// Which session.
+        /// The session id.
         session: SessionId,
     },
-    /// The session is over: a server said so, or nothing was received for 4/3 of the session timeout. Its ephemeral nodes
-    /// are deleted, or will be. A new session follows, unless the builder says
-    /// [otherwise](crate::ClientBuilder::on_expiry).
+    /// The session has expired.
+    ///
+    /// Either a server reported the expiry, or the client received nothing for 4/3 of the session
+    /// timeout. The session's ephemeral nodes have been or will be deleted. The client opens a new
+    /// session unless [configured otherwise](crate::ClientBuilder::on_expiry).
     #[doc(alias = "Expired")]
     Lost {
-        /// Which session was lost.
+        /// The id of the expired session.
         session: SessionId,
     },
-    /// A server refused the credentials. The client does not try again.
+    /// A server rejected the credentials. The client does not reconnect.
     AuthFailed,
-    /// The client was closed, or is being closed.
+    /// The client is closed or closing.
     Closed,
 }
 
 impl SessionState {
-    /// Whether requests go out at once.
+    /// Returns true if the client is connected, so that requests are sent immediately.
     #[must_use]
     #[doc(alias = "isConnected")]
     pub fn is_connected(&self) -> bool {
         matches!(self, Self::Connected { .. })
     }
 
-    /// The session that lives, or may still live.
+    /// Returns the session id if the session is or may still be alive.
     #[must_use]
     pub fn session_id(&self) -> Option<SessionId> {
         match *self {
@@ -73,17 +83,18 @@ impl SessionState {
     }
 }
 
-/// The newest states of a client, with the number of all that there were: readers keep their own place.
+/// A bounded log of recent session states. Each reader tracks its position by sequence number.
 #[derive(Debug)]
 pub(crate) struct StateHistory {
     states: VecDeque<SessionState>,
-    /// How many states there were before the first of `states`.
+    /// The sequence number of the first entry in `states`.
     first_seq: u64,
-    /// Why the session was lost that was lost last.
+    /// The most recently lost session and the reason for its loss.
     last_loss: Option<(SessionId, Arc<str>)>,
 }
 
-/// How many changes wait for a reader. States change at the pace of connections, not of requests.
+/// The number of state changes retained for slow readers. This can be small because the state
+/// changes per connection, not per request.
 const MAX_RETAINED_STATES: usize = 256;
 
 impl StateHistory {
@@ -99,17 +110,20 @@ impl StateHistory {
         self.last_loss = Some((session, reason));
     }
 
-    /// Why this session was lost, if it was the last one.
+    /// Returns why `session` was lost, if it is the most recently lost session.
     pub(crate) fn loss_reason(&self, session: SessionId) -> Option<Arc<str>> {
         let (lost, reason) = self.last_loss.as_ref()?;
         (*lost == session).then(|| Arc::clone(reason))
     }
 
     pub(crate) fn latest(&self) -> SessionState {
-        *self.states.back().expect("there is always a last state")
+        *self
+            .states
+            .back()
+            .expect("the state history is never empty")
     }
 
-    /// Adds a state; false if it is no news.
+    /// Appends a state. Returns false if it equals the latest one.
     pub(crate) fn push(&mut self, state: SessionState) -> bool {
         if state == self.latest() {
             return false;
@@ -122,12 +136,11 @@ impl StateHistory {
         true
     }
 
-    /// The number of the state that comes next.
     fn next_seq(&self) -> u64 {
         self.first_seq + self.states.len() as u64
     }
 
-    /// The first state from this number on that is still known, and its number.
+    /// Returns the oldest retained state at or after `seq`, with its sequence number.
     fn first_since(&self, seq: u64) -> Option<(u64, SessionState)> {
         let seq = seq.max(self.first_seq);
         let index = usize::try_from(seq - self.first_seq).ok()?;
@@ -135,8 +148,10 @@ impl StateHistory {
     }
 }
 
-/// Follows the state of a session: a stream that yields the present state first and then every change. From
-/// [`Client::state_changes`](crate::Client::state_changes). It ends when the client is closed or dropped.
+/// A stream that yields the current session state and then every change.
+///
+/// Returned by [`Client::state_changes`](crate::Client::state_changes). The stream ends when the
+/// client is closed or dropped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -149,9 +164,9 @@ impl StateHistory {
 /// # let watcher = tokio::spawn(async move {
 /// while let Some(state) = changes.next().await {
 ///     match state {
-///         SessionState::Connected { session, .. } => println!("connected in session {session}"),
-///         SessionState::Suspended { .. } => println!("the connection is lost, the session may still live"),
-///         SessionState::Lost { session } => println!("session {session} is over, with its locks and ephemeral nodes"),
+///         SessionState::Connected { session, .. } => println!("connected with session {session}"),
+///         SessionState::Suspended { .. } => println!("disconnected; the session may survive"),
+///         SessionState::Lost { session } => println!("session {session} expired; locks are lost"),
 ///         _ => {}
 ///     }
 /// }
@@ -161,22 +176,24 @@ impl StateHistory {
 /// # Ok(()) }
 /// ```
 ///
-/// A reader that is more than 256 changes behind misses the oldest of them, but always learns of the loss of a session
-/// that it was told of. A clone continues where the original is.
+/// A reader that falls more than 256 changes behind misses the oldest ones, but always receives
+/// [`Lost`](SessionState::Lost) for a session that it has seen. A clone continues from the
+/// original's position.
 pub struct StateChanges {
     history: watch::Receiver<StateHistory>,
-    /// The number of the next state.
+    /// The sequence number of the next state to yield.
     next: u64,
-    /// The state that was yielded last.
+    /// The most recently yielded state.
     last: Option<SessionState>,
-    /// The present state, until it is yielded.
+    /// The initial state, until it has been yielded.
     current: Option<SessionState>,
-    /// The wait of [`poll_next`](Self::poll_next).
+    /// The pending wait for a change in [`poll_next`](Self::poll_next).
     changed: Option<Pin<Box<dyn Future<Output = bool> + Send + Sync>>>,
 }
 
 impl StateChanges {
-    /// From `current` on, which is the latest state, or what the clock makes of it.
+    /// Creates a stream that starts at the latest published state, or at `Lost` if `current`
+    /// reports that its session has already expired by the clock.
     pub(crate) fn new(
         mut history: watch::Receiver<StateHistory>,
         current: impl FnOnce() -> SessionState,
@@ -198,11 +215,13 @@ impl StateChanges {
         }
     }
 
-    /// The next change; at first, the present state. `None` once the client is closed or gone.
+    /// Waits for the next state change. The first call returns the current state.
+    ///
+    /// Returns `None` once the client is closed or dropped.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe. No change is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<SessionState> {
         loop {
             if let Some(state) = self.try_next() {
@@ -212,8 +231,10 @@ impl StateChanges {
         }
     }
 
-    /// Waits for a state that is `predicate`, and returns it: the present one, if it is and was not yielded yet. `None` if the
-    /// client is closed or gone first.
+    /// Waits for a state that satisfies `predicate` and returns it.
+    ///
+    /// The current state counts if the stream has not yielded it yet. Returns `None` if the client
+    /// is closed or dropped first.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -226,7 +247,7 @@ impl StateChanges {
     ///
     /// # Cancellation
     ///
-    /// Changes that were passed over stay so.
+    /// States that did not satisfy `predicate` remain consumed if the future is dropped.
     pub async fn wait_for(
         &mut self,
         mut predicate: impl FnMut(&SessionState) -> bool,
@@ -239,7 +260,7 @@ impl StateChanges {
         }
     }
 
-    /// What can be yielded at once.
+    /// Returns the next state if one is available without waiting.
     fn try_next(&mut self) -> Option<SessionState> {
         if let Some(current) = self.current.take() {
             self.last = Some(current);
@@ -248,14 +269,14 @@ impl StateChanges {
         let history = self.history.borrow_and_update();
         while let Some((seq, state)) = history.first_since(self.next) {
             match self.last {
-                // The clock said before the session's task did that this session is over.
+                // Already reported as lost based on the clock, before the session task noticed.
                 Some(SessionState::Lost { session })
                     if state.session_id() == Some(session)
                         || state == (SessionState::Lost { session }) =>
                 {
                     self.next = seq + 1;
                 }
-                // The loss was among the changes that this reader missed.
+                // This reader lagged and missed the loss of its session, so synthesize it.
                 Some(
                     SessionState::Connected { session, .. } | SessionState::Suspended { session },
                 ) if seq > self.next
@@ -282,7 +303,8 @@ impl Stream for StateChanges {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionState>> {
         loop {
-            // What is found here was not seen by the wait, which then ends at once.
+            // The stored `changed` future has not seen states taken here, so it may complete once
+            // without a new state. The loop handles that.
             if let Some(state) = self.try_next() {
                 return Poll::Ready(Some(state));
             }
@@ -351,7 +373,7 @@ mod tests {
         states.send_if_modified(|states| states.push(state));
     }
 
-    /// What a reader is told at once, asked in both ways.
+    /// Drains all ready states, checking that `next` and `poll_next` yield the same ones.
     fn read(changes: &mut StateChanges) -> Vec<SessionState> {
         let mut cx = Context::from_waker(Waker::noop());
         let mut streamed = changes.clone();

@@ -1,6 +1,8 @@
-//! What distinguishes one view of a session from another, and everything that a view does to paths: put the root before what
-//! goes out, take it off what comes in, on component borders only (`/foo` is not a root of `/foobar`). Pure text and options;
-//! it knows no client.
+//! Per-view options and path translation.
+//!
+//! A view prepends its root to outgoing paths and strips it from incoming ones. Roots match whole
+//! path segments only, so `/foo` is not a root of `/foobar`. This module does not depend on
+//! `Client`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +17,7 @@ use crate::schema::{SchemaAction, SchemaSet, SchemaViolation};
 
 type AclFn = dyn Fn(&str) -> Vec<Acl> + Send + Sync;
 
-/// Which access list new nodes have.
+/// The default ACL for new nodes.
 #[derive(Clone)]
 pub(crate) enum AclRule {
     Always(Arc<[Acl]>),
@@ -26,31 +28,31 @@ impl fmt::Debug for AclRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Always(acl) => acl.fmt(f),
-            Self::ByPath(_) => f.write_str("by path"),
+            Self::ByPath(_) => f.write_str("ByPath(..)"),
         }
     }
 }
 
-/// What distinguishes one view of a session from another.
+/// The options that can differ between handles to the same session.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
-    /// What is put before every path: empty, or an absolute path that is not `/`.
+    /// The prefix for every path: either empty or an absolute path other than `/`.
     pub(crate) root: String,
-    /// How much of `root` came with the connect string. That part is the administrator's: never created by us.
+    /// The length of the chroot prefix of `root`. The client never creates that part; the
+    /// administrator does.
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
     pub(crate) acl: Option<AclRule>,
     pub(crate) schemas: Option<Arc<SchemaSet>>,
-    /// Data are compressed, and decompressed to so many bytes at most.
+    /// The maximum decompressed size in bytes, if compression is enabled.
     #[cfg(feature = "gzip")]
     pub(crate) gzip: Option<usize>,
-    /// The only session in which anything is done.
+    /// If set, requests may only be sent in this session.
     pub(crate) pinned_session: Option<SessionId>,
 }
 
 impl View {
-    /// The view that a connect string with this chroot asks for.
     pub(crate) fn from_chroot(chroot: ZPath<'_>) -> Self {
         let root = if chroot.is_root() {
             String::new()
@@ -64,7 +66,7 @@ impl View {
         }
     }
 
-    /// The whole root; `/` for none.
+    /// Returns the full root (chroot plus namespace), or `/` if there is none.
     pub(crate) fn root(&self) -> &str {
         if self.root.is_empty() {
             "/"
@@ -73,7 +75,7 @@ impl View {
         }
     }
 
-    /// The part of it that came with the connect string; `/` for none.
+    /// Returns the chroot part of the root, or `/` if there is none.
     pub(crate) fn chroot(&self) -> &str {
         match &self.root[..self.chroot_len] {
             "" => "/",
@@ -81,7 +83,6 @@ impl View {
         }
     }
 
-    /// Bytes of the root in every full path.
     pub(crate) fn root_len(&self) -> usize {
         self.root.len()
     }
@@ -90,7 +91,6 @@ impl View {
         &self.retries
     }
 
-    /// The only session in which requests of this view may be sent; any if none is given.
     pub(crate) fn pinned_session(&self) -> Option<SessionId> {
         self.pinned_session
     }
@@ -99,7 +99,7 @@ impl View {
         Self { retries, ..self }
     }
 
-    /// The access list of what is created at `path` without one of its own.
+    /// Returns the default ACL for a node created at `path`.
     pub(crate) fn acl(&self, path: &str) -> Option<Cow<'_, [Acl]>> {
         Some(match self.acl.as_ref()? {
             AclRule::Always(acl) => Cow::Borrowed(acl),
@@ -107,7 +107,6 @@ impl View {
         })
     }
 
-    /// Whether the schemas of this view allow it.
     pub(crate) fn check_schema(
         &self,
         path: &str,
@@ -119,7 +118,7 @@ impl View {
         }
     }
 
-    /// A path of this view as one without a namespace has it.
+    /// Prepends the namespace, but not the chroot, to `path`.
     fn chroot_relative_path<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match &self.root[self.chroot_len..] {
             "" => Cow::Borrowed(path),
@@ -128,7 +127,7 @@ impl View {
         }
     }
 
-    /// Data as the server is to have them.
+    /// Converts data to its stored form, compressing it if gzip is enabled.
     pub(crate) fn encode_data(&self, data: &Bytes) -> Bytes {
         #[cfg(feature = "gzip")]
         if self.gzip.is_some() {
@@ -137,7 +136,7 @@ impl View {
         data.clone()
     }
 
-    /// Data that the server has, as this view shows them; or why it cannot.
+    /// Converts stored data back, decompressing it if gzip is enabled.
     pub(crate) fn decode_data(&self, data: Bytes) -> Result<Bytes, Arc<str>> {
         #[cfg(feature = "gzip")]
         if let Some(limit) = self.gzip {
@@ -146,7 +145,7 @@ impl View {
         Ok(data)
     }
 
-    /// What is left of it for deletes that are done later: which nodes, and what is allowed with them.
+    /// Returns a minimal copy for deferred deletes, with only the root, schemas and pinned session.
     pub(crate) fn for_deletes(&self) -> Self {
         Self {
             root: self.root.clone(),
@@ -172,7 +171,9 @@ impl View {
         view
     }
 
-    /// The path as the server knows it. `path` is checked; a sequential create may leave a `/` at its end.
+    /// Converts a validated view path to a server path.
+    ///
+    /// For a sequential create, the result may end in `/`.
     pub(crate) fn server_path<'p>(&self, path: Cow<'p, str>, sequential: bool) -> Cow<'p, str> {
         match (self.root.is_empty(), path == "/" && !sequential) {
             (true, _) => path,
@@ -181,12 +182,12 @@ impl View {
         }
     }
 
-    /// The path as a user of this view knows it. What lies outside of the view is left as it is.
+    /// Converts a server path to a view path. Paths outside the view are returned unchanged.
     pub(crate) fn strip_root<'p>(&self, server_path: &'p str) -> &'p str {
         self.try_strip_root(server_path).unwrap_or(server_path)
     }
 
-    /// The same; `None` for what lies outside of the view.
+    /// Converts a server path to a view path, or returns `None` if it is outside the view.
     pub(crate) fn try_strip_root<'p>(&self, server_path: &'p str) -> Option<&'p str> {
         match server_path.strip_prefix(self.root.as_str())? {
             "" if !self.root.is_empty() => Some("/"),
@@ -196,7 +197,8 @@ impl View {
     }
 }
 
-/// Checks the path of an operation. A sequential create is checked as it will be: with a digit at its end.
+/// Validates an operation's path. For a sequential create, a digit is appended first to stand in
+/// for the sequence number.
 pub(crate) fn validate_path(path: &str, sequential: bool) -> Result<(), PathError> {
     let checked = if sequential {
         check_path(&format!("{path}1"))
@@ -231,7 +233,7 @@ mod tests {
         assert_eq!(view.server_path("/".into(), true), "/given/app/x/");
         assert_eq!(view.strip_root("/given/app/x/a"), "/a");
         assert_eq!(view.strip_root("/given/app/x"), "/");
-        // On component borders only; what is outside stays as it is.
+        // The root matches whole segments only, and paths outside it are unchanged.
         assert_eq!(view.strip_root("/given/app/xy"), "/given/app/xy");
         assert_eq!(view.try_strip_root("/given/app/xy"), None);
         assert_eq!(view.strip_root("/other"), "/other");

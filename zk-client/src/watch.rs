@@ -1,28 +1,33 @@
-//! Watches: a future for one event, or a stream of events. Dropping one removes the watch.
+//! One-shot and persistent watches.
 //!
-//! Paths are those of the view that set the watch. The session core keeps the list of watches, restores them after a
-//! reconnect and decides what is delivered; this file has what the user holds.
+//! A [`OneshotWatch`] is a future that resolves to one event, and a [`PersistentWatch`] is a stream
+//! of events. Dropping either removes the watch. Event paths are relative to the view that set the
+//! watch.
 //!
-//! # What a lost connection means
+//! # Connection loss
 //!
-//! * **One-shot watches** lose nothing. They are set again together with the last zxid that this client has seen, and a change
-//!   since then fires them at once. A node that was deleted and created again meanwhile shows as one change.
-//! * **Persistent watches** are set again too, but servers send no events for what happened meanwhile. The stream then
-//!   yields a [`Gap`](EventKind::Gap): read again what you watch.
-//! * **The end of the session** ends every watch. It yields an [`Closed`](EventKind::Closed), and then the stream is over. A new
-//!   session has no watches.
+//! * **One-shot watches** miss nothing. After reconnecting, the client restores them with the last
+//!   zxid it saw, and they fire immediately if the node has changed since. A node that was deleted
+//!   and recreated in the meantime appears as a single change.
+//! * **Persistent watches** are also restored, but servers do not replay missed events. The stream
+//!   yields a [`Gap`](EventKind::Gap) instead; reread the watched nodes when you receive one.
+//! * **The end of the session** ends all watches. Each yields a final [`Closed`](EventKind::Closed)
+//!   event. Watches do not carry over to a new session.
 //!
-//! # Several watches on one path
+//! # Multiple watches on one path
 //!
-//! They do not disturb each other, and dropping one leaves the others. Servers before 3.9 keep one watch for each path and client,
-//! so this client asks them for one that tells enough for all. Two things show there if a recursive watch is among them: a
-//! [`ChildrenChanged`](EventKind::ChildrenChanged) is not told for a child that this client may not read, and a persistent
-//! watch yields a `Gap` when the recursive one is dropped.
+//! Watches on the same path are independent, and dropping one does not remove the others. Servers
+//! before 3.9 keep only one watch per path and client, so the client registers a single watch that
+//! covers all of them. If one of them is recursive, this has two visible effects on those servers:
 //!
-//! # Order
+//! * [`ChildrenChanged`](EventKind::ChildrenChanged) is not reported for a child that the client
+//!   has no permission to read.
+//! * A persistent watch yields a `Gap` when the recursive watch is dropped.
 //!
-//! When a caller has the reply of a request that shows a change, the event of that change is in its watch already. There is no
-//! order between two watches.
+//! # Ordering
+//!
+//! A watch event is always delivered to its watch before any reply that reflects the same change.
+//! There is no ordering guarantee between different watches.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,7 +41,7 @@ use crate::core::SessionEvent;
 use crate::driver::mailbox::Registration;
 use crate::view::View;
 
-/// What a watch tells: of a node, or of the watch itself.
+/// The type of a [`WatchedEvent`]: a change to a node, or to the watch itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "EventType")]
 pub enum EventKind {
@@ -52,29 +57,39 @@ pub enum EventKind {
     /// A child of the node was created or deleted.
     #[doc(alias = "NodeChildrenChanged")]
     ChildrenChanged,
-    /// Changes may have gone by unseen: the connection was lost and is back, or more events came than the watch
-    /// [keeps](crate::Watch::buffer). Only persistent watches yield this.
+    /// Events may have been missed. Only persistent watches yield this.
+    ///
+    /// Either the client has reconnected, or the watch's [buffer](crate::Watch::buffer) overflowed.
     Gap,
-    /// The watch is over because its session is, or because the client was closed: [`Client::state`](crate::Client::state)
-    /// tells which.
+    /// The watch has ended because the session expired or the client was closed.
+    ///
+    /// Use [`Client::state`](crate::Client::state) to find out which.
     Closed,
 }
 
-/// What a watch tells.
+/// An event delivered by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "CuratorEvent")]
 pub struct WatchedEvent {
-    /// What happened.
+    /// The type of event.
     pub kind: EventKind,
-    /// Which node: the one watched, or for a recursive watch one below it; for a child watch the parent.
+    /// The path of the affected node.
+    ///
+    /// This is the watched path or, for a recursive watch, possibly a descendant. For a child
+    /// watch, it is the parent's path.
     pub path: ZPathBuf,
-    /// The transaction that changed the node; servers before 3.9, and events made good after a reconnect, do not say.
+    /// The zxid of the transaction that changed the node.
+    ///
+    /// `None` with servers before 3.9, and for events that fire when a watch is restored after a
+    /// reconnect.
     pub zxid: Option<Zxid>,
 }
 
 impl WatchedEvent {
-    /// A [`Gap`](EventKind::Gap) at this path: for code that hands events on and knows that some are missing.
+    /// Creates a [`Gap`](EventKind::Gap) event for `path`.
+    ///
+    /// This lets code that forwards events signal that some were dropped.
     pub fn gap(path: ZPathBuf) -> Self {
         Self {
             kind: EventKind::Gap,
@@ -84,9 +99,10 @@ impl WatchedEvent {
     }
 }
 
-/// A watch that fires once: a future of the one event. From `.watch()` on a read.
+/// A future that resolves when a one-shot watch fires. Created by calling `.watch()` on a read.
 ///
-/// Dropping it unregisters it, here and (once no other watch of this client needs it) at the server.
+/// Dropping it removes the watch locally, and also on the server once no other watch of this client
+/// needs it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -100,16 +116,17 @@ impl WatchedEvent {
 /// # client.set_data("/config", "off").await?;
 /// let event = changed.await;
 /// if event.kind != EventKind::Closed {
-///     println!("{:?} was; now {:?}", node.data, client.get_data("/config").await?.data);
+///     println!("old: {:?}, new: {:?}", node.data, client.get_data("/config").await?.data);
 /// }
 /// # Ok(()) }
 /// ```
 ///
 /// # Cancellation
 ///
-/// Safe: `&mut watch` can be polled in a `select!` and kept; the event stays until it is taken.
+/// Cancel safe. You can poll `&mut watch` in a `select!` repeatedly; the event is kept until it is
+/// returned.
 #[derive(Debug)]
-#[must_use = "a watch that is dropped is unregistered"]
+#[must_use = "dropping a watch removes it"]
 #[doc(alias("Watcher", "CuratorWatcher", "removeWatches", "removeAllWatches"))]
 pub struct OneshotWatch {
     inner: Inner,
@@ -126,7 +143,7 @@ impl OneshotWatch {
         }
     }
 
-    /// The path that is watched.
+    /// Returns the watched path.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.path.as_path()
     }
@@ -136,23 +153,23 @@ impl Future for OneshotWatch {
     type Output = WatchedEvent;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
-        // A registration that ends without an event was ended by the client.
+        // A registration that ends without an event means that the client was closed.
         self.inner
             .poll(cx)
             .map(|event| event.unwrap_or_else(|| self.inner.closed_event()))
     }
 }
 
-/// A watch that goes on: a [`Stream`] of events until the session ends. From [`Client::watch`](crate::Client::watch).
+/// A [`Stream`] of watch events that lasts until the session ends.
 ///
-/// Dropping it unregisters it. A watch that nobody polls holds every event that came, unless
-/// [`buffer`](crate::Watch::buffer) says how many.
+/// Created by [`Client::watch`](crate::Client::watch). Dropping it removes the watch. Unread events
+/// are buffered without limit unless you set one with [`buffer`](crate::Watch::buffer).
 ///
 /// # Cancellation
 ///
-/// Safe: an event is taken only when [`next`](Self::next) returns it.
+/// Cancel safe. An event is consumed only when [`next`](Self::next) returns it.
 #[derive(Debug)]
-#[must_use = "a watch that is dropped is unregistered"]
+#[must_use = "dropping a watch removes it"]
 #[doc(alias("PersistentWatcher", "Watcher", "CuratorWatcher", "removeWatches"))]
 pub struct PersistentWatch {
     inner: Inner,
@@ -171,16 +188,16 @@ impl PersistentWatch {
         }
     }
 
-    /// The path that is watched.
+    /// Returns the watched path.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.path.as_path()
     }
 
-    /// The next event; `None` after the one that is the [`Closed`](EventKind::Closed).
+    /// Waits for the next event. Returns `None` after the [`Closed`](EventKind::Closed) event.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe. No event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<WatchedEvent> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -216,7 +233,8 @@ impl Inner {
     }
 
     fn to_watched_event(&self, event: SessionEvent) -> WatchedEvent {
-        // The event of a watch lies in its view; a path that the server made up is shown as it is, or as the watch's.
+        // Event paths should lie inside the view. If the server sends one that does not, pass it
+        // through unchanged; if it is malformed, fall back to the watched path.
         let path =
             ZPathBuf::new(self.view.strip_root(&event.path)).unwrap_or_else(|_| self.path.clone());
         WatchedEvent {
@@ -225,7 +243,8 @@ impl Inner {
                 EventType::NODE_DELETED => EventKind::Deleted,
                 EventType::NODE_DATA_CHANGED => EventKind::DataChanged,
                 EventType::NODE_CHILDREN_CHANGED => EventKind::ChildrenChanged,
-                // The session's task lets no others through: it is the connection that changed.
+                // The session task filters out other node events, so this is a connection state
+                // change.
                 _ if event.state == KeeperState::SYNC_CONNECTED => EventKind::Gap,
                 _ => EventKind::Closed,
             },

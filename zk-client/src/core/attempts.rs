@@ -1,16 +1,16 @@
-//! What became of the last attempt to connect to each host: for the log, and for the error of whoever waited in vain.
+//! The result of the last connection attempt per host, for logs and `Unreachable` errors.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why an attempt, or a connection, came to nothing.
+/// A description of why a connection attempt failed or a connection was lost.
 pub(crate) type FailureReason = Cow<'static, str>;
 
 #[derive(Debug)]
 pub(crate) struct ConnectAttempts {
-    /// As in the connect string.
+    /// Host names, in connect string order.
     hosts: Vec<String>,
     last_failure: Vec<Option<FailureReason>>,
 }
@@ -24,7 +24,7 @@ impl ConnectAttempts {
         }
     }
 
-    /// Another list. Returns for each of its hosts which number it had before.
+    /// Replaces the host list. Returns each new host's index in the old list, if it had one.
     pub(crate) fn replace_hosts(&mut self, hosts: Vec<String>) -> Vec<Option<usize>> {
         let index_of = |host| self.hosts.iter().position(|other| other == host);
         let old_indices: Vec<_> = hosts.iter().map(index_of).collect();
@@ -36,10 +36,10 @@ impl ConnectAttempts {
         old_indices
     }
 
-    /// What came of the attempt before says more than that there is another one.
+    /// Records the start of an attempt. An earlier failure is kept because it is more informative.
     pub(crate) fn on_start(&mut self, host: usize) {
         if let Some(failure) = self.last_failure.get_mut(host) {
-            failure.get_or_insert("no answer yet".into());
+            failure.get_or_insert("no response yet".into());
         }
     }
 
@@ -49,27 +49,31 @@ impl ConnectAttempts {
         }
     }
 
-    /// A server was reached: what was before does not matter any more.
+    /// Clears all recorded failures after a successful connection.
     pub(crate) fn on_success(&mut self) {
         self.last_failure.fill(None);
     }
 
-    /// The last attempt at each host, in one line.
+    /// Returns a one-line summary of the last attempt for each host.
     pub(crate) fn summary(&self) -> String {
         let mut text = String::new();
         for (index, (host, last)) in self.hosts.iter().zip(&self.last_failure).enumerate() {
             let separator = if index == 0 { "" } else { "; " };
             let failure = last.as_deref().unwrap_or("not tried");
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "{separator}{host}: {failure}");
         }
         text
     }
 
-    /// The same for somebody who waited that long.
+    /// Returns the `Unreachable` message for a caller that waited `waited_ms` for a connection.
     pub(crate) fn unreachable_reason(&self, waited_ms: u64) -> Arc<str> {
         let waited = Duration::from_millis(waited_ms);
-        format!("no server within {waited:?}: {}", self.summary()).into()
+        format!(
+            "failed to connect to any server within {waited:?}: {}",
+            self.summary()
+        )
+        .into()
     }
 }
 
@@ -87,13 +91,15 @@ mod tests {
         attempts.on_start(2);
         assert_eq!(
             &*attempts.unreachable_reason(1_500),
-            "no server within 1.5s: a:1: refused; b:2: not tried; c:3: no answer yet"
+            "failed to connect to any server within 1.5s: a:1: refused; b:2: not tried; c:3: no \
+             response yet"
         );
         attempts.on_success();
         attempts.on_failure(9, "no such host".into());
         assert_eq!(
             &*attempts.unreachable_reason(15_000),
-            "no server within 15s: a:1: not tried; b:2: not tried; c:3: not tried"
+            "failed to connect to any server within 15s: a:1: not tried; b:2: not tried; c:3: not \
+             tried"
         );
     }
 }

@@ -1,5 +1,7 @@
-//! Credentials: kept for the life of the client, sent at the start of every connection, answered outside of the request
-//! queue. They are never shown. Knows no request.
+//! Credentials and their in-flight auth packets.
+//!
+//! Credentials are kept for the lifetime of the client, resent at the start of every connection,
+//! and never logged. Auth replies are matched separately from the request queue.
 
 use std::collections::VecDeque;
 
@@ -15,20 +17,21 @@ use super::inflight::HEADER_BYTES;
 struct Credential<S> {
     scheme: String,
     auth: Secret,
-    /// Who waits for the first answer. Stays over lost connections: credentials are sent again anyway.
+    /// Callers waiting for the first reply. They survive a connection loss, because the credentials
+    /// are resent anyway.
     waiters: Vec<S>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Credentials<S> {
     entries: Vec<Credential<S>>,
-    /// Sent on this connection and not answered, as indices.
+    /// Indices into `entries` of the auth packets awaiting a reply on this connection.
     in_flight: VecDeque<usize>,
 }
 
-/// How long the frame is that carries these.
+/// Returns the size of the auth frame for these credentials.
 pub(crate) fn frame_bytes(scheme: &str, auth: &Secret) -> usize {
-    // The header, the type, and two lengths.
+    // The 12 bytes are the auth type and two length prefixes.
     HEADER_BYTES + 12 + scheme.len() + auth.as_bytes().len()
 }
 
@@ -45,7 +48,7 @@ impl<S> Credentials<S> {
         }
     }
 
-    /// Keeps credentials; the same ones again are kept once.
+    /// Stores the credentials, ignoring duplicates, and writes an auth packet to `out` if given.
     pub(crate) fn add(
         &mut self,
         scheme: String,
@@ -71,7 +74,7 @@ impl<S> Credentials<S> {
         }
     }
 
-    /// A new connection: all of them, in the order in which they were added.
+    /// Resends all credentials on a new connection, in the order they were added.
     pub(crate) fn replay(&mut self, out: &mut BytesMut) {
         self.on_connection_lost();
         for index in 0..self.entries.len() {
@@ -97,31 +100,31 @@ impl<S> Credentials<S> {
         self.in_flight.push_back(index);
     }
 
-    /// The oldest unanswered credentials were answered: their scheme, and who waited for that. `None` if none were sent.
+    /// Matches a reply to the oldest in-flight auth packet and returns its scheme and waiters.
+    ///
+    /// Returns `None` if no auth packet is in flight.
     pub(crate) fn on_reply(&mut self) -> Option<(&str, Vec<S>)> {
         let index = self.in_flight.pop_front()?;
         let credential = &mut self.entries[index];
         Some((&credential.scheme, std::mem::take(&mut credential.waiters)))
     }
 
-    /// How many are sent on this connection and not answered.
+    /// Returns the number of auth packets awaiting a reply on this connection.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// The connection is gone, and with it all answers.
     pub(crate) fn on_connection_lost(&mut self) {
         self.in_flight.clear();
     }
 
-    /// Whether somebody waits.
     pub(crate) fn has_waiters(&self) -> bool {
         self.entries
             .iter()
             .any(|credential| !credential.waiters.is_empty())
     }
 
-    /// Everybody who waits, to be told of a failure.
+    /// Removes and returns all waiters so that the caller can fail them.
     pub(crate) fn take_waiters(&mut self) -> Vec<S> {
         self.entries
             .iter_mut()

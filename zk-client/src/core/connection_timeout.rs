@@ -1,4 +1,4 @@
-//! Waiting for a connection: how long, and what those are told who waited in vain. It must not know why there is none.
+//! The connection timeout, which limits how long requests wait for a connection.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::{Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// When those who wait for a connection have waited long enough.
+    /// Returns when the requests waiting for a connection time out.
     pub(super) fn connection_deadline(&self) -> Option<Time> {
         let since = self
             .waiting_since
@@ -17,14 +17,15 @@ impl<S: ReplyTo> SessionCore<S> {
         Some(since.plus(self.config.connection_timeout_ms))
     }
 
-    /// Nobody took the session for as long as a request may wait. All that wait are told, not only the first: a later
-    /// write must not happen where an earlier one did not (fs C18).
+    /// Fails every request that is waiting for a connection.
+    ///
+    /// Failing only the oldest would let a later write take effect without an earlier one (fs C18).
     pub(super) fn on_connection_timeout(&mut self) {
         self.waiting_since = None;
         let reason = self
             .attempts
             .unreachable_reason(self.config.connection_timeout_ms);
-        tracing::warn!(%reason, "requests have waited long enough");
+        tracing::warn!(%reason, "timed out waiting for a connection; failing queued requests");
         self.unreachable_reason = Some(reason.clone());
         self.outputs.push_back(Output::ConnectionTimedOut);
         self.fail_unsent(|_| true, || ErrorKind::Unreachable(reason.clone()));
@@ -34,10 +35,11 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// The error of a request that was under way when others were lost; `None` if it may be sent all the same.
+    /// Returns the error for a request that was submitted before earlier requests were lost, or
+    /// `None` if it can still be sent.
     pub(crate) fn error_after_loss(&self, op: OpCode, path: Option<&str>) -> Option<Error> {
         if self.is_terminated() {
-            // What is submitted now is told so.
+            // `submit` fails the request with the reason for the termination.
             return None;
         }
         let path = path.map(str::to_owned);
@@ -54,7 +56,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// What was tried to reach a server, for somebody who waited that long.
+    /// Describes the last attempt on each host, for a caller that has waited `waited_ms`.
     pub(crate) fn unreachable_reason(&self, waited_ms: u64) -> Arc<str> {
         self.attempts.unreachable_reason(waited_ms)
     }

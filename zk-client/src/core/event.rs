@@ -1,6 +1,7 @@
-//! What goes into the session core and what comes out of it: plain values.
+//! Inputs and outputs of the session core.
 //!
-//! `S` is the driver's reply slot; the core only carries it from a request to its answer and asks it one question.
+//! The type parameter `S` is the driver's reply slot. The core carries it from a request to its
+//! reply and only ever checks whether it was abandoned.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use crate::error::Error;
 use crate::session::SessionState;
 
-/// Milliseconds after an origin that the driver chose.
+/// Milliseconds since an origin chosen by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Time(pub(crate) u64);
 
@@ -22,17 +23,17 @@ impl Time {
     }
 }
 
-/// Where an answer goes.
+/// The destination of a reply.
 pub(crate) trait ReplyTo {
-    /// Nobody waits any more: a request that is not sent yet need not be.
+    /// Returns whether the caller has stopped waiting, in which case an unsent request is skipped.
     fn is_abandoned(&self) -> bool;
 }
 
-/// What a request wants to be told of later.
+/// The kind of watch that a request sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchKind {
     Data,
-    /// Becomes `Data` when there is a node.
+    /// Registered as `Data` if the node exists.
     Exists,
     Child,
     Persistent,
@@ -40,17 +41,17 @@ pub(crate) enum WatchKind {
 }
 
 impl WatchKind {
-    /// Ends with its first event.
+    /// Returns whether the watch is removed after its first event.
     pub(crate) fn is_oneshot(self) -> bool {
         matches!(self, Self::Data | Self::Exists | Self::Child)
     }
 }
 
-/// One registered watch of the user's.
+/// The unique id of a registered watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct WatcherId(pub(crate) u64);
 
-/// A registered watch, as its owner must know it to give it up.
+/// A registered watcher, with the details needed to unregister it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Watcher {
     pub(crate) id: WatcherId,
@@ -58,7 +59,7 @@ pub(crate) struct Watcher {
     pub(crate) path: Arc<str>,
 }
 
-/// What a watch is told. Paths are the server's.
+/// An event delivered to a watcher. The path is a full server-side path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SessionEvent {
     pub(crate) kind: EventType,
@@ -67,20 +68,20 @@ pub(crate) struct SessionEvent {
     pub(crate) zxid: Option<Zxid>,
 }
 
-/// A request of the user's.
+/// A request submitted by the application.
 #[derive(Debug)]
 pub(crate) struct Submission<'a> {
     pub(crate) op: OpCode,
-    /// For the watch, and for errors where it is known.
+    /// The path to watch. Also included in errors when present.
     pub(crate) path: Option<String>,
-    /// Copied only if it cannot be sent at once.
+    /// The encoded body, copied only if the request has to be queued.
     pub(crate) body: Cow<'a, [u8]>,
     pub(crate) watch: Option<WatchKind>,
-    /// The only session in which it may be sent; any if none is given.
+    /// If set, the request may only be sent in this session.
     pub(crate) pinned_session: Option<SessionId>,
 }
 
-/// Whether a request may change something at the server. One that cannot may be sent again whatever became of it.
+/// Returns whether `op` may change server state. Other operations are always safe to retry.
 pub(crate) fn is_write(op: OpCode) -> bool {
     !matches!(
         op,
@@ -99,7 +100,7 @@ pub(crate) fn is_write(op: OpCode) -> bool {
     )
 }
 
-/// An answer that is no error: the code is OK, or NO_NODE for an exists with a watch.
+/// A successful reply. The code is OK, or `NoNode` for an `exists` that sets a watch.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ServerReply {
     pub(crate) zxid: Zxid,
@@ -110,71 +111,75 @@ pub(crate) struct ServerReply {
     pub(crate) watcher: Option<Watcher>,
 }
 
-/// What happens to a session. Always with the time at which it happened.
+/// An input to the session core, always passed with the time at which it occurred.
 #[derive(Debug)]
 pub(crate) enum Input<'a, S> {
-    /// A request to send, in the order of these inputs.
+    /// A request to send. Requests are sent in submission order.
     Submit(Submission<'a>, S),
-    /// Credentials, from now on and for every later connection.
+    /// Credentials to send on the current connection and on every later one.
     AddAuth {
         scheme: String,
         auth: Secret,
         slot: S,
     },
-    /// Nobody listens to this watch any more.
+    /// The application dropped this watcher.
     Unwatch(Watcher),
-    /// The transport that [`Output::Connect`] asked for stands.
+    /// The transport requested by [`Output::Connect`] is open.
     Opened,
-    /// Bytes came; whole frames are taken off the front.
+    /// Bytes arrived. The core consumes complete frames from the front of the buffer.
     Received(&'a mut BytesMut),
-    /// The transport could not be opened, or has ended; why, in words.
+    /// The transport failed to open or was closed, for the given reason.
     Disconnected(String),
-    /// The transport has ended, and the other side has said why.
+    /// The server closed the transport with an explicit reason, such as a TLS alert.
     Refused(String),
-    /// What [`Output::Probe`] found: this host takes writes.
+    /// The result of an [`Output::Probe`].
     Probed { host: usize, writable: bool },
-    /// The ensemble has these hosts from now on; at least one. A probe that is out is void.
+    /// A new, non-empty host list. Invalidates any probe in flight.
     UpdateHosts(Vec<String>),
     /// Whether anything relies on the safety deadline, and so needs quorum heartbeats.
     Holding(bool),
-    /// End the session at the server, after what was sent.
+    /// Close the session after the requests submitted so far.
     Close,
-    /// The last handle is gone.
+    /// The last client handle was dropped.
     HandlesDropped,
-    /// Others were told, by the clock, that the session is over.
+    /// The session timed out and was reported as expired from outside the session task.
     DeclaredExpired,
-    /// The driver is about to end, and no time passes any more.
+    /// The driver is shutting down. The core stops checking deadlines.
     ShuttingDown,
-    /// The driver ends, and does nothing more.
+    /// The driver was dropped and performs no more I/O.
     DriverDropped,
-    /// Only time has passed.
+    /// Time has passed, with no other input.
     Tick,
 }
 
-/// What must be done, in this order. Bytes to send are in [`SessionCore::outgoing`](super::SessionCore::outgoing).
+/// An action that the driver must perform, in order.
+///
+/// Bytes to send are in [`SessionCore::outgoing`](super::SessionCore::outgoing).
 #[derive(Debug)]
 pub(crate) enum Output<S> {
-    /// Open a transport to the host of this number, within so many milliseconds.
+    /// Open a transport to the host at this index within `timeout_ms`.
     Connect { host: usize, timeout_ms: u64 },
-    /// Drop the transport, or the attempt to open one; forget what was received and not yet sent. With `writes_lost` set
-    /// requests went with it on whose effect later ones may rely, or the client is over: what was submitted before this
-    /// moment must not be sent after them.
+    /// Drop the transport or connection attempt, and discard buffered input and output.
+    ///
+    /// `writes_lost` means that in-flight writes were lost or that the client has terminated.
+    /// Requests submitted before this point may depend on those writes and must not be sent after
+    /// them.
     Disconnect { writes_lost: bool },
-    /// Those who waited for a connection are told that there is none: what was submitted before this moment must not be
-    /// sent after them.
+    /// The requests waiting for a connection timed out. Other requests submitted before this point
+    /// must not be sent either.
     ConnectionTimedOut,
-    /// Ask this host whether it is read-only (`isro`).
+    /// Check whether this host is read-only (`isro`).
     Probe { host: usize },
-    /// Answer a request.
+    /// Complete a request.
     Reply(S, Result<ServerReply, Error>),
-    /// Tell a watch; with `last` set it will not be told more.
+    /// Deliver an event to a watcher. `last` marks the watcher's final event.
     Event {
         watcher: WatcherId,
         event: SessionEvent,
         last: bool,
     },
-    /// The state changed.
+    /// Publish a new session state.
     State(SessionState),
-    /// Nothing will follow. `confirmed`: a server has closed the session.
+    /// The core has terminated. `confirmed` means the session is known to have ended.
     Terminated { confirmed: bool },
 }

@@ -1,9 +1,11 @@
-//! How long frames may be, each way.
+//! Size limits for request and reply frames.
 //!
-//! A server closes the connection on a request that is longer than it takes, without a word: to everybody on the connection
-//! that looks like a fault of the network. So such a request is refused before it is sent. An answer that is longer than
-//! this client takes costs its own request only: its header is read, the rest is passed over as it comes, and the
-//! connection goes on. It must not know what a request asks.
+//! A server silently closes the connection on an oversized request, which looks like a network
+//! failure to every other request on it. The client therefore rejects such requests before sending
+//! them.
+//!
+//! An oversized reply fails only its own request. The client reads the header, discards the body as
+//! it arrives, and keeps the connection.
 
 use bytes::{Buf, BytesMut};
 use zk_proto::frame::FrameError;
@@ -17,11 +19,10 @@ use super::inflight::HEADER_BYTES;
 use super::{SessionCore, auth, watches};
 use crate::error::{ErrorKind, Outcome};
 
-/// The length of a frame, and a reply's header.
 const LENGTH_PREFIX_BYTES: usize = 4;
 const REPLY_HEADER_BYTES: usize = 16;
 
-/// Refuses a request frame of so many bytes if a server would close the connection on it.
+/// Rejects a request frame that is large enough for the server to close the connection.
 fn check_size(bytes: usize, limit: usize) -> Result<(), ErrorKind> {
     if bytes <= limit {
         return Ok(());
@@ -29,7 +30,7 @@ fn check_size(bytes: usize, limit: usize) -> Result<(), ErrorKind> {
     Err(ErrorKind::RequestTooLarge { bytes, limit })
 }
 
-/// Refuses credentials that no server takes: with them every connection would be closed, now and later.
+/// Rejects oversized credentials, which would be resent on every connection and break each one.
 pub(crate) fn check_credentials(
     scheme: &str,
     auth: &Secret,
@@ -38,8 +39,10 @@ pub(crate) fn check_credentials(
     check_size(auth::frame_bytes(scheme, auth), limit)
 }
 
-/// What an answer that is too long says of its request: the server sends it after the deed. A multi that failed is answered
-/// with the same header as one that did not.
+/// Returns the outcome of a request whose reply was too large to read.
+///
+/// The server replies after executing the request, so it normally took effect. A multi is the
+/// exception, because its reply header is the same for success and failure.
 pub(super) fn oversized_reply_outcome(op: OpCode) -> Outcome {
     if op == OpCode::MULTI {
         Outcome::Unknown
@@ -49,8 +52,10 @@ pub(super) fn oversized_reply_outcome(op: OpCode) -> Outcome {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Why a request cannot be sent on any connection. One that watches must fit twice: as it is, and as part of what sets
-    /// its watch again.
+    /// Returns an error if the request is too large to send.
+    ///
+    /// If the request sets a watch, the `setWatches` request that would restore the watch must fit
+    /// too.
     pub(super) fn request_size_error(&self, submission: &Submission<'_>) -> Option<ErrorKind> {
         let request = HEADER_BYTES + submission.body.len();
         let bytes = match (submission.watch, &submission.path) {
@@ -60,27 +65,33 @@ impl<S: ReplyTo> SessionCore<S> {
         check_size(bytes, self.config.max_request_bytes).err()
     }
 
-    /// Takes the header of a frame that is too long, and leaves the rest to be passed over; false if the header is not there
-    /// yet.
+    /// Consumes the header of an oversized frame and marks its body to be skipped.
+    ///
+    /// Returns `false` if the header has not fully arrived.
     pub(super) fn on_oversized_frame(
         &mut self,
         now: Time,
         error: FrameError,
         bytes: &mut BytesMut,
     ) -> Result<bool, ProtocolViolation> {
-        let length = usize::try_from(error.length).map_err(|_| "a frame of negative length")?;
+        let length =
+            usize::try_from(error.length).map_err(|_| "received a frame with a negative length")?;
         let Some(header) = bytes.get(LENGTH_PREFIX_BYTES..LENGTH_PREFIX_BYTES + REPLY_HEADER_BYTES)
         else {
             return Ok(false);
         };
         let header = header.to_vec().into();
         let header = ReplyHeader::decode(&mut Reader::new(&header, "ReplyHeader"))
-            .map_err(|_| "a reply without a header")?;
+            .map_err(|_| "received a reply with a truncated header")?;
         bytes.advance(LENGTH_PREFIX_BYTES + REPLY_HEADER_BYTES);
         self.bytes_to_skip = length.saturating_sub(REPLY_HEADER_BYTES);
         if header.xid == Xid::NOTIFICATION {
-            // What may be watched by itself always fits: this is of a node below a recursive watch.
-            tracing::warn!(session = %self.session_id(), length, "an event is too long, and told as a gap");
+            // Directly watched paths always fit, so this is a descendant of a recursive watch.
+            tracing::warn!(
+                session_id = %self.session_id(),
+                length,
+                "watch event exceeds max_reply_bytes; reporting a gap to persistent watches"
+            );
             let gaps = self.watches.gaps();
             self.deliver(gaps);
         } else {
@@ -89,7 +100,7 @@ impl<S: ReplyTo> SessionCore<S> {
         Ok(true)
     }
 
-    /// Throws away what has come of a frame that is too long.
+    /// Discards the buffered part of an oversized frame's body.
     pub(super) fn skip_oversized_body(&mut self, bytes: &mut BytesMut) {
         let skipped = self.bytes_to_skip.min(bytes.len());
         bytes.advance(skipped);

@@ -1,7 +1,7 @@
-//! What a frame from a server means: the handshake's answer, a reply, an event, an answer to credentials.
+//! Handling of incoming frames: connect responses, replies, watch events and auth replies.
 //!
-//! Peer bytes decide nothing beyond that: what breaks the protocol drops the connection, never panics, and never makes
-//! room by an announced length (fs C14).
+//! Server input is untrusted. A protocol violation drops the connection and never panics, and a
+//! length prefix never causes an allocation (fs C14).
 
 use bytes::{Buf, Bytes, BytesMut};
 use zk_proto::jute::{Decode, Reader};
@@ -16,7 +16,7 @@ use super::{EndReason, Phase, SessionCore, frame_limits};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
-/// Why a frame cannot be from a ZooKeeper server.
+/// The reason why a frame forces the client to drop the connection.
 pub(super) type ProtocolViolation = &'static str;
 
 /// Errors that Apache ZooKeeper sends ahead of the replies to earlier requests. Reported as a
@@ -31,18 +31,18 @@ const EARLY_REJECTIONS: [ErrorCode; 4] = [
     ErrorCode::INVALID_ACL,
 ];
 
-/// What follows a reply's header.
+/// The body of a reply.
 pub(super) enum Body {
     Complete(Bytes),
-    /// The frame has so many bytes, which is more than this client takes; they are passed over.
+    /// The frame, of this many bytes, exceeds the reply size limit. Its body is skipped.
     TooLarge(usize),
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Takes whole frames off the front of `bytes`, until the connection is given up.
+    /// Consumes complete frames from `bytes` until none is left or the connection is dropped.
     pub(super) fn on_received(&mut self, now: Time, bytes: &mut BytesMut) {
         if matches!(self.phase, Phase::Connected { .. }) {
-            // A part of a long frame is a sign of life, too.
+            // A partial frame also shows that the connection is alive.
             self.keepalive.on_recv(now);
         }
         loop {
@@ -63,11 +63,15 @@ impl<S: ReplyTo> SessionCore<S> {
                         },
                     }
                 }
-                // Not this connection's any more.
+                // These bytes belong to a connection that was dropped.
                 _ => return bytes.clear(),
             };
             if let Err(reason) = result {
-                tracing::warn!(session = %self.session_id(), reason, "the server broke the protocol");
+                tracing::warn!(
+                    session_id = %self.session_id(),
+                    reason,
+                    "unexpected response from the server; dropping the connection"
+                );
                 self.drop_connection(now, reason.into());
             }
         }
@@ -78,33 +82,38 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn on_connect_response(&mut self, now: Time, frame: &Bytes) -> Result<(), ProtocolViolation> {
-        match read_response(frame).map_err(|_| "a connect response that cannot be decoded")? {
+        match read_response(frame).map_err(|_| "received a malformed connect response")? {
             HandshakeResult::Attached {
                 session,
                 timeout_ms,
                 read_only,
             } => {
                 if session.id.0 == 0 {
-                    return Err("a session without a number");
+                    return Err("the server returned session id 0");
                 }
                 let requested = self.session.as_ref().filter(|_| self.seen_writable);
                 if requested.is_some_and(|requested| requested.id != session.id) {
-                    return Err("another session than the one asked for");
+                    return Err(
+                        "the server returned a different session id than the one requested",
+                    );
                 }
                 self.on_attached(now, session, timeout_ms, read_only);
             }
             HandshakeResult::Expired { read_only: true } if self.seen_writable => {
-                return Err("a session that a server does not know which is cut off");
+                return Err("the server is read-only and does not recognize the session");
             }
             HandshakeResult::Expired { .. } if self.session.is_some() && self.seen_writable => {
-                self.on_session_lost(now, "a server says so".into());
+                self.on_session_lost(now, "the server no longer recognizes the session".into());
             }
-            HandshakeResult::Expired { .. } => return Err("a new session refused"),
+            HandshakeResult::Expired { .. } => {
+                return Err("the server refused to create a session");
+            }
         }
         Ok(())
     }
 
-    /// Whether the session lives in an ensemble that this server has no part in now: what it says of it is its own opinion.
+    /// Returns whether the session belongs to a quorum that this read-only server is partitioned
+    /// from. Such a server is not authoritative for the session.
     fn is_server_partitioned(&self) -> bool {
         let read_only = matches!(
             self.phase,
@@ -118,10 +127,11 @@ impl<S: ReplyTo> SessionCore<S> {
 
     fn on_frame(&mut self, now: Time, mut on_frame: Bytes) -> Result<(), ProtocolViolation> {
         let mut reader = Reader::new(&on_frame, "ReplyHeader");
-        let header = ReplyHeader::decode(&mut reader).map_err(|_| "a reply without a header")?;
+        let header = ReplyHeader::decode(&mut reader)
+            .map_err(|_| "received a reply with a truncated header")?;
         if header.xid == Xid::NOTIFICATION {
-            let event =
-                WatcherEvent::decode(&mut reader).map_err(|_| "an event that cannot be decoded")?;
+            let event = WatcherEvent::decode(&mut reader)
+                .map_err(|_| "received a malformed watch event")?;
             return self.on_watch_event(header.zxid, &event);
         }
         let header_bytes = reader.position();
@@ -129,7 +139,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.on_response(now, header, Body::Complete(on_frame))
     }
 
-    /// What a frame means that is no event.
+    /// Handles any frame other than a watch event.
     pub(super) fn on_response(
         &mut self,
         now: Time,
@@ -146,7 +156,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 }
                 Ok(())
             }
-            // Credentials prove nothing: a server answers them without a look at the session.
+            // An auth reply does not renew the session, because the server does not check it.
             Xid::AUTH => self.on_auth_reply(header.err),
             xid => {
                 if let Some(sent) = self.requests.take_in_order(xid) {
@@ -156,8 +166,9 @@ impl<S: ReplyTo> SessionCore<S> {
                     .contains(&header.err)
                     .then(|| self.requests.take_out_of_order(xid))
                     .flatten()
-                    .ok_or("a reply to no request, or out of turn")?;
-                // Notifications up to this zxid may still be behind the requests that it overtook.
+                    .ok_or("received a reply with an unknown or out-of-order xid")?;
+                // Ignore the zxid. Watch events up to it may still be queued after the replies that
+                // this one overtook.
                 let zxid = Zxid(0);
                 self.on_reply(now, ReplyHeader { zxid, ..header }, body, sent)
             }
@@ -167,7 +178,7 @@ impl<S: ReplyTo> SessionCore<S> {
     fn on_watch_event(
         &mut self,
         zxid: Zxid,
-        on_watch_event: &WatcherEvent<'_>,
+        event: &WatcherEvent<'_>,
     ) -> Result<(), ProtocolViolation> {
         let known_types = [
             EventType::NODE_CREATED,
@@ -175,16 +186,20 @@ impl<S: ReplyTo> SessionCore<S> {
             EventType::NODE_DATA_CHANGED,
             EventType::NODE_CHILDREN_CHANGED,
         ];
-        if !known_types.contains(&on_watch_event.event_type) {
-            return Err("an event of an unknown type");
+        if !known_types.contains(&event.event_type) {
+            return Err("received a watch event of an unknown type");
         }
-        // Before 3.9, and for events made good after a reconnect, servers do not say.
+        // Events have no zxid before ZooKeeper 3.9, or when replayed after a reconnect.
         let zxid = Some(zxid).filter(|zxid| zxid.0 > 0);
-        let path = on_watch_event.path.or_empty();
-        let deliveries =
-            self.watches
-                .fire(on_watch_event.event_type, on_watch_event.state, path, zxid);
-        tracing::trace!(session = %self.session_id(), kind = ?on_watch_event.event_type, path, watchers = deliveries.len(), "event");
+        let path = event.path.or_empty();
+        let deliveries = self.watches.fire(event.event_type, event.state, path, zxid);
+        tracing::trace!(
+            session_id = %self.session_id(),
+            kind = ?event.event_type,
+            path,
+            watchers = deliveries.len(),
+            "received watch event"
+        );
         self.deliver(deliveries);
         Ok(())
     }
@@ -193,12 +208,16 @@ impl<S: ReplyTo> SessionCore<S> {
         let (scheme, waiters) = self
             .credentials
             .on_reply()
-            .ok_or("an answer to credentials that were not sent")?;
+            .ok_or("received an auth reply without a matching auth request")?;
         if code != ErrorCode::OK {
-            tracing::warn!(scheme, %code, "credentials refused");
-            self.loss_reason = Some(format!("those of the scheme {scheme:?}").into());
-            // Final (fs C15): the same credentials will be refused by the next server too.
-            // The state first: who is told of the failure may look at it.
+            tracing::warn!(
+                scheme,
+                error = %code,
+                "server rejected the credentials; closing the client"
+            );
+            self.loss_reason = Some(format!("the rejected auth scheme is {scheme:?}").into());
+            // This is fatal, because any other server would reject the credentials too (fs C15).
+            // Publish the state first, since callers may check it when their request fails.
             self.set_state(SessionState::AuthFailed);
             for slot in waiters {
                 let kind = ErrorKind::AuthFailed;
@@ -234,9 +253,9 @@ impl<S: ReplyTo> SessionCore<S> {
         body: Body,
         sent: SentRequest<S>,
     ) -> Result<(), ProtocolViolation> {
-        // Whatever a server has against credentials it says before.
+        // A server that rejects the credentials does so before replying to any request.
         self.publish_pending_state();
-        // Users' requests have other opcodes.
+        // Application requests never have these opcodes.
         let is_set_watches = matches!(sent.op, OpCode::SET_WATCHES | OpCode::SET_WATCHES2);
         if is_set_watches && header.err == ErrorCode::OK {
             let gaps = self.watches.on_set_watches_reply();
@@ -246,7 +265,7 @@ impl<S: ReplyTo> SessionCore<S> {
             self.last_zxid = header.zxid;
             self.watches.observe_zxid(header.zxid);
         }
-        // A request that is refused for its session's sake did not keep the session.
+        // A request that failed the session check did not renew the session.
         if !matches!(
             header.err,
             ErrorCode::SESSION_EXPIRED | ErrorCode::SESSION_MOVED
@@ -274,13 +293,21 @@ impl<S: ReplyTo> SessionCore<S> {
             Purpose::WatchMaintenance => {
                 let rejected = header.err != ErrorCode::OK;
                 if rejected && is_set_watches {
-                    // Going on would be a connection on which no watch fires: another one may take them.
-                    tracing::warn!(op = %sent.op, code = %header.err, "watches refused");
-                    return Err("watches that the server does not take again");
+                    // No watch would fire on this connection. Another one may accept them.
+                    tracing::warn!(
+                        op = %sent.op,
+                        error = %header.err,
+                        "server refused to restore watches; reconnecting"
+                    );
+                    return Err("the server refused to restore the session's watches");
                 }
-                // A watch to remove may have fired just before: NO_WATCHER is as good as OK.
+                // `NoWatcher` is harmless. The watch may have fired just before its removal.
                 if rejected && header.err != ErrorCode::NO_WATCHER {
-                    tracing::warn!(op = %sent.op, code = %header.err, "watches at the server");
+                    tracing::warn!(
+                        op = %sent.op,
+                        error = %header.err,
+                        "failed to remove a watch from the server"
+                    );
                 }
                 return Ok(());
             }
@@ -291,7 +318,10 @@ impl<S: ReplyTo> SessionCore<S> {
                 return Ok(());
             }
             Purpose::Close if self.is_server_partitioned() => {
-                self.drop_connection(now, "cut off, and ends no session of its ensemble".into());
+                self.drop_connection(
+                    now,
+                    "the server is read-only and cannot close the session on the quorum".into(),
+                );
                 return Ok(());
             }
             Purpose::Close => {
@@ -311,7 +341,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 let watcher = self.watches.on_reply(path, is_success.then_some(kind));
                 stranded =
                     !is_success && !kind.is_oneshot() && self.watches.has_dependent_requests(path);
-                // Some removals wait for this answer.
+                // Removals at this path may have been deferred until this reply.
                 self.remove_stale_watches(now, path);
                 watcher
             }
@@ -329,7 +359,7 @@ impl<S: ReplyTo> SessionCore<S> {
             }),
             Body::TooLarge(bytes) => {
                 if let Some(watcher) = watcher {
-                    // Set at the server, and nobody's here: an error leaves no watch.
+                    // The server set the watch, but a failed request must not leave one.
                     self.watches.drop_watcher(&watcher);
                     self.remove_stale_watches(now, &watcher.path);
                 }
@@ -341,8 +371,11 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         self.outputs.push_back(Output::Reply(slot, result));
         if stranded {
-            // They were not asked for, because this one was to tell the same. They can be sent again.
-            return Err("a persistent watch that the server does not take, and others rely on");
+            // In-flight requests omitted their own watch because this one was expected to cover
+            // them. Dropping the connection fails them with a retryable error.
+            return Err(
+                "the server rejected a persistent watch that other in-flight requests depend on",
+            );
         }
         Ok(())
     }

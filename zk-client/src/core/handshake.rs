@@ -1,4 +1,4 @@
-//! The two frames that open a connection, and what the answer means. Knows no request.
+//! Encoding of the connect request and decoding of its response.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
@@ -6,40 +6,48 @@ use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password};
 use zk_proto::{DecodeError, SessionId, Zxid};
 
-/// A session as a server gave it out. Whoever has both has the session, so `Debug` shows only the number.
+/// A session's id and password.
+///
+/// Together they grant full access to the session, so `Debug` shows only the id.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) password: Password,
 }
 
-/// What a server said to a connect request.
+/// The server's response to a connect request.
 #[derive(Debug)]
 pub(crate) enum HandshakeResult {
-    /// The session is attached here.
+    /// The session is attached to this connection.
     Attached {
         session: Session,
         timeout_ms: u64,
         read_only: bool,
     },
-    /// The session that was asked for is over: expired, closed, or never there; servers do not say which.
+    /// The requested session has expired, was closed or never existed. The response does not
+    /// distinguish these cases.
     Expired { read_only: bool },
 }
 
-/// An answer to a connect request has some forty bytes; whoever announces more is no ZooKeeper server.
+/// The decoder for connect responses. They are about 40 bytes long, so a peer that announces a much
+/// larger frame is not a ZooKeeper server.
 pub(crate) const FRAME_DECODER: FrameDecoder = FrameDecoder::new(1024);
 
-/// What speaks, where these bytes are no frame of a ZooKeeper server.
+/// Guesses the peer's protocol from bytes that are not a ZooKeeper frame.
 pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     match bytes {
-        // An alert: what a client's plain bytes are to it.
-        [0x15, 0x03, ..] => "no ZooKeeper handshake, but TLS: this port wants it",
-        [b'H', b'T', b'T', b'P', ..] => "no ZooKeeper handshake, but HTTP",
-        _ => "no ZooKeeper handshake: its first frame is too long",
+        // A TLS alert, sent in response to the plaintext connect request.
+        [0x15, 0x03, ..] => {
+            "expected a ZooKeeper handshake but received a TLS alert; this port requires TLS"
+        }
+        [b'H', b'T', b'T', b'P', ..] => {
+            "expected a ZooKeeper handshake but received an HTTP response"
+        }
+        _ => "expected a ZooKeeper handshake but received an oversized frame",
     }
 }
 
-/// Asks for `session`, or for a new one.
+/// Writes a connect request that resumes `session`, or creates a new session if it is `None`.
 pub(crate) fn write_request(
     out: &mut BytesMut,
     session: Option<&Session>,
@@ -62,13 +70,13 @@ pub(crate) fn write_request(
 
 pub(crate) fn read_response(frame: &Bytes) -> Result<HandshakeResult, DecodeError> {
     let response = ConnectResponse::decode(&mut Reader::new(frame, "ConnectResponse"))?;
-    // Servers before 3.4 do not send the byte.
+    // Servers before 3.4 omit the read-only flag.
     let read_only = response.read_only.unwrap_or(false);
     let timeout_ms = match u64::try_from(response.timeout) {
         Ok(0) | Err(_) => return Ok(HandshakeResult::Expired { read_only }),
         Ok(timeout_ms) => timeout_ms,
     };
-    // A copy: the frame's memory must not live as long as the session.
+    // Copy the password so that the session does not keep the receive buffer alive.
     let password = Bytes::copy_from_slice(response.passwd.as_bytes());
     Ok(HandshakeResult::Attached {
         session: Session {

@@ -1,8 +1,8 @@
-//! Requests: those not sent yet, and those sent and not answered, in the order of sending.
+//! Queues of unsent and in-flight requests.
 //!
 //! Replies arrive in request order, except for a few rejections, so a reply must match the oldest
-//! xid. A request is sent once, on one connection; if that is lost, the request fails with an
-//! unknown outcome (fs C1). This module is independent of watches.
+//! xid. A request is sent once, on one connection. If that connection is lost, the request fails
+//! with an unknown outcome (fs C1).
 
 use std::collections::VecDeque;
 
@@ -14,22 +14,23 @@ use zk_proto::{OpCode, Xid};
 use super::event::{Submission, Time, WatchKind};
 use super::quorum::Stamp;
 
-/// Whose answer it is.
+/// Why a request was sent, which determines how its reply is handled.
 #[derive(Debug)]
 pub(crate) enum Purpose<S> {
-    /// A user's, who may have gone meanwhile: the place in the queue stays (fs C11).
+    /// An application request. It stays in the queue even if the caller stops waiting (fs C11).
     User(S),
-    /// The core's own, whose answer is only matched: watches set again, watches removed.
+    /// An internal request that restores or removes watches.
     WatchMaintenance,
-    /// The same: one kind of persistent watch is removed at this path, and others stay there. Servers before 3.9 refuse that.
+    /// An internal request that removes one kind of persistent watch at this path and keeps the
+    /// other. Servers before 3.9 reject it.
     RemovePersistentWatch(String),
     /// A quorum heartbeat.
     Heartbeat,
-    /// The end of the session.
+    /// The `closeSession` request.
     Close,
 }
 
-/// What every request begins with: its xid and its opcode.
+/// The size of a request header: the xid and the opcode.
 pub(crate) const HEADER_BYTES: usize = 8;
 
 #[derive(Debug)]
@@ -39,9 +40,9 @@ pub(crate) struct SentRequest<S> {
     pub(crate) path: Option<String>,
     pub(crate) watch: Option<WatchKind>,
     pub(crate) purpose: Purpose<S>,
-    /// How long its frame is.
+    /// The frame size, excluding the length prefix.
     pub(crate) bytes: usize,
-    /// When it was sent: its answer shows that the session lived on from then (fs K3).
+    /// The send time. A reply proves that the session was renewed no earlier than this (fs K3).
     pub(crate) sent_at: Time,
     pub(crate) stamp: Stamp,
 }
@@ -52,12 +53,11 @@ pub(crate) struct InFlight<S> {
     sent: VecDeque<SentRequest<S>>,
     next_xid: i32,
     max_in_flight: usize,
-    /// Nothing more is sent on this connection.
+    /// Whether queued requests are held back until the next connection.
     paused: bool,
 }
 
 impl<S> InFlight<S> {
-    /// At most `max_in_flight` requests on the wire at once.
     pub(crate) fn new(max_in_flight: usize) -> Self {
         Self {
             unsent: VecDeque::new(),
@@ -68,7 +68,7 @@ impl<S> InFlight<S> {
         }
     }
 
-    /// Lets requests wait for the next connection, or not any more.
+    /// Pauses or resumes sending. While paused, requests stay queued.
     pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
     }
@@ -84,7 +84,7 @@ impl<S> InFlight<S> {
         }
     }
 
-    /// Whether more requests should be given in.
+    /// Returns whether the driver should submit more requests.
     pub(crate) fn has_capacity(&self) -> bool {
         self.unsent.len() + self.sent.len() < self.max_in_flight
     }
@@ -115,12 +115,14 @@ impl<S> InFlight<S> {
 
     fn take_xid(&mut self) -> Xid {
         let xid = Xid(self.next_xid);
-        // Ordinary xids are positive; Java wraps the same way.
+        // Regular xids are positive. The Java client wraps around the same way.
         self.next_xid = self.next_xid.checked_add(1).unwrap_or(1);
         xid
     }
 
-    /// Writes a user's request and remembers it. `replacement`: an opcode and a body that ask the same in another way.
+    /// Writes an application request to `out` and tracks it as in flight.
+    ///
+    /// If `replacement` is set, that equivalent opcode and body are sent instead.
     pub(crate) fn send(
         &mut self,
         sent_at: Time,
@@ -146,7 +148,7 @@ impl<S> InFlight<S> {
         });
     }
 
-    /// Writes a request of the core's own and remembers it.
+    /// Writes an internal request to `out` and tracks it as in flight.
     pub(crate) fn send_internal(
         &mut self,
         sent_at: Time,
@@ -174,7 +176,7 @@ impl<S> InFlight<S> {
         });
     }
 
-    /// The request that a reply with this xid answers; `None` if the reply is out of turn.
+    /// Removes and returns the oldest in-flight request if it has this xid.
     pub(crate) fn take_in_order(&mut self, xid: Xid) -> Option<SentRequest<S>> {
         match self.sent.front() {
             Some(sent) if sent.xid == xid => self.sent.pop_front(),
@@ -188,18 +190,18 @@ impl<S> InFlight<S> {
         self.sent.remove(position)
     }
 
-    /// The longest request that is not answered, and its length.
+    /// Returns the opcode and size of the largest in-flight request.
     pub(crate) fn largest(&self) -> Option<(OpCode, usize)> {
         let sent = self.sent.iter().max_by_key(|sent| sent.bytes)?;
         Some((sent.op, sent.bytes))
     }
 
-    /// The connection is lost: everything that was on it.
+    /// Removes and returns all in-flight requests after a connection loss.
     pub(crate) fn take_sent(&mut self) -> VecDeque<SentRequest<S>> {
         std::mem::take(&mut self.sent)
     }
 
-    /// What was never sent and `predicate` a condition; the rest goes on waiting, in its order.
+    /// Removes and returns the unsent requests that match `predicate`. The rest keep their order.
     pub(crate) fn take_unsent(
         &mut self,
         predicate: impl Fn(&Submission<'_>) -> bool,
@@ -217,13 +219,14 @@ fn write_header(out: &mut BytesMut, xid: Xid, op: OpCode) {
     out.put_i32(op.0);
 }
 
-/// One request frame around an encoded body; returns how long it says that it is.
+/// Writes a request frame and returns its size, excluding the length prefix.
 ///
 /// # Panics
-/// When the body is longer than any frame can be.
+///
+/// Panics if the frame is longer than `i32::MAX` bytes.
 pub(crate) fn write_frame(out: &mut BytesMut, xid: Xid, op: OpCode, body: &[u8]) -> usize {
     let bytes = HEADER_BYTES + body.len();
-    let length = i32::try_from(bytes).expect("a frame is shorter than i32::MAX");
+    let length = i32::try_from(bytes).expect("request frames are shorter than i32::MAX bytes");
     let mut head = [0; 12];
     head[..4].copy_from_slice(&length.to_be_bytes());
     head[4..8].copy_from_slice(&xid.0.to_be_bytes());

@@ -1,5 +1,7 @@
-//! What holds between two inputs, whatever servers, users and clocks did. Checked after each input in debug builds: by all tests
-//! of this crate and of those above it.
+//! Invariants of the session core.
+//!
+//! Debug builds check them after every input, so the tests of this crate and its dependents all
+//! exercise them.
 
 use super::{Phase, ReplyTo, SessionCore};
 use crate::session::SessionState;
@@ -10,34 +12,34 @@ impl<S: ReplyTo> SessionCore<S> {
         let is_terminated = matches!(self.phase, Phase::Terminated);
         assert!(
             is_connected || self.requests.in_flight() == 0,
-            "a request is on a connection that is gone"
+            "requests are in flight without a connection"
         );
         assert!(
             !is_connected || self.session.is_some(),
-            "a connection is attached to no session"
+            "connected without a session"
         );
         assert!(
             !is_terminated || (self.session.is_none() && !self.requests.has_unsent()),
-            "the client is over, and somebody still waits"
+            "terminated core still has a session or queued requests"
         );
         assert!(
             is_connected
                 || is_terminated
                 || !self.requests.has_unsent()
                 || self.waiting_since.is_some(),
-            "a request waits for a connection, and nothing ends its wait"
+            "requests are waiting for a connection without a timeout"
         );
         assert!(
             self.close_deadline.is_none() || self.state == SessionState::Closed,
-            "the session is being closed, and its owners do not know"
+            "the session is closing but its published state is not Closed"
         );
         assert!(
             !self.state.is_connected() || is_connected,
-            "the client says that it is connected, and is not"
+            "the published state is Connected but there is no connection"
         );
         assert!(
             self.next_deadline().is_some() != is_terminated,
-            "nothing would wake the core again, or something wakes it for nothing"
+            "the core must have a next deadline if and only if it has not terminated"
         );
     }
 }

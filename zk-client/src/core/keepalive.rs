@@ -1,31 +1,38 @@
-//! The session's clock: when to ping, when a connection is dead, until when the session is known to live, and when it is
-//! given up. In integer milliseconds, from one timeout: the negotiated one, before that the requested one. Knows no
-//! connection.
+//! Ping scheduling and the session's timeouts.
 //!
-//! | moment | counted from | why |
-//! |---|---|---|
-//! | connection dead: 2/3 of the timeout | what was heard last | ZooKeeper's own rule (client-protocol, 15.2) |
-//! | session unsafe, as far as this server knows: the timeout | when the newest request that is answered was **sent** | the server's clock began anew when that came in, which is not before it was sent; an answer may have been long on its way |
-//! | session in doubt | the connection is dead, or the session unsafe | whichever comes first |
-//! | session given up: 4/3 of the timeout | what was heard last | ZooKeeper's own rule again; later than doubt on purpose, for requests that no answer came back of keep a session as well |
+//! All deadlines are in whole milliseconds and derive from the session timeout: the negotiated one,
+//! or the requested one before the handshake.
+//!
+//! * The connection is dead 2/3 of the timeout after data was last received. This is ZooKeeper's
+//!   rule (client-protocol, 15.2).
+//! * The session is unsafe, from this server's point of view, one timeout after the newest request
+//!   with a reply was **sent**. The server restarted its timer when that request arrived, which
+//!   cannot be earlier, whereas the reply may have been delayed.
+//! * The session is in doubt once the connection is dead or the session is unsafe, whichever comes
+//!   first.
+//! * The session expires locally 4/3 of the timeout after data was last received, also ZooKeeper's
+//!   rule. This is deliberately later, because requests whose replies were lost renew the session
+//!   too.
 
 use std::collections::VecDeque;
 
 use super::event::Time;
 
-/// Java's margin before half of the read timeout, and the longest silence it keeps in any case.
+/// The Java client's margin for pinging before half the read timeout, and its longest idle time.
 const PING_MARGIN_MS: u64 = 1_000;
 const MAX_PING_INTERVAL_MS: u64 = 10_000;
-/// Ours, where Java has no bound: while Apache ZooKeeper 3.8.0 starts, it may accept a connection and neither answer nor
-/// close it, though it serves those that come later. With one host and a long timeout the client would wait for nothing
-/// while the server is long up.
+/// The cap on one connection attempt. The Java client has none.
+///
+/// While Apache ZooKeeper 3.8.0 is starting, it may accept a connection and never reply to it or
+/// close it, even though it serves later connections. With one host and a long session timeout, the
+/// client would keep waiting long after the server is up.
 const MAX_CONNECT_TIMEOUT_MS: u64 = 10_000;
 
-/// The newest request that is answered, of those that keep a session.
+/// The newest request whose reply showed that it renewed the session.
 #[derive(Clone, Copy, Debug)]
 struct Renewal {
     sent_at: Time,
-    /// With the timeout that was in force when it was sent.
+    /// Computed from the timeout that was in effect when the request was sent.
     safe_until: Time,
 }
 
@@ -35,9 +42,10 @@ pub(crate) struct Keepalive {
     last_recv: Time,
     last_send: Time,
     renewal: Option<Renewal>,
-    /// Whether the server is cut off from its ensemble: its answers say nothing of a session that the others may end.
+    /// Whether the server is partitioned from its ensemble. Its replies then prove nothing, because
+    /// the quorum may still expire the session.
     read_only: bool,
-    /// When the pings that are not answered yet were sent, the oldest first.
+    /// Send times of the pings in flight, oldest first.
     pings: VecDeque<Time>,
 }
 
@@ -53,7 +61,7 @@ impl Keepalive {
         }
     }
 
-    /// A server has taken the session, and so answered the connect request.
+    /// Returns the negotiated session timeout, or the requested one before the handshake.
     pub(crate) fn timeout_ms(&self) -> u64 {
         self.timeout_ms
     }
@@ -66,7 +74,7 @@ impl Keepalive {
         self.on_send(now);
     }
 
-    /// What was proven of this session says nothing of the next one, which is asked for with this timeout.
+    /// Forgets the last renewal and reverts to the requested timeout for the next session.
     pub(crate) fn on_session_ended(&mut self, timeout_ms: u64) {
         self.timeout_ms = timeout_ms.max(1);
         self.renewal = None;
@@ -80,13 +88,14 @@ impl Keepalive {
         self.last_send = now;
     }
 
-    /// A ping is sent; or a connect request, which is one as far as this goes.
+    /// Records a sent ping. A connect request counts as a ping too.
     pub(crate) fn on_ping_sent(&mut self, now: Time) {
         self.on_send(now);
         self.pings.push_back(now);
     }
 
-    /// The oldest ping is answered. False if none was sent, which proves nothing.
+    /// Matches a reply to the oldest ping. Returns `false`, and renews nothing, if none is in
+    /// flight.
     pub(crate) fn on_ping_reply(&mut self) -> bool {
         let ping = self.pings.pop_front();
         if let Some(sent_at) = ping {
@@ -95,7 +104,7 @@ impl Keepalive {
         ping.is_some()
     }
 
-    /// What was sent then is answered.
+    /// Records that the request sent at `sent_at` renewed the session.
     pub(crate) fn record_renewal(&mut self, sent_at: Time) {
         if !self.read_only
             && self
@@ -118,29 +127,29 @@ impl Keepalive {
         self.last_recv
     }
 
-    /// Pings that were sent and not answered.
     pub(crate) fn pings_in_flight(&self) -> usize {
         self.pings.len()
     }
 
-    /// Nothing that was sent on the connection will be answered.
     pub(crate) fn on_connection_lost(&mut self) {
         self.pings.clear();
     }
 
-    /// How long one server may take to accept and to shake hands.
+    /// Returns the timeout for connecting to one server and completing the handshake.
     pub(crate) fn connect_timeout_ms(&self, hosts: usize) -> u64 {
         let share = self.timeout_ms / u64::try_from(hosts).unwrap_or(u64::MAX).max(1);
         share.clamp(1, MAX_CONNECT_TIMEOUT_MS)
     }
 
-    /// How long a close may take to reach a server and to be answered.
+    /// Returns the timeout for closing the session, including any reconnect.
     pub(crate) fn close_timeout_ms(&self) -> u64 {
         (self.timeout_ms / 3).max(1)
     }
 
-    /// So late may the client run without danger for the session: pings are sent a third of the timeout after the last request, and the
-    /// connection counts as dead after two thirds.
+    /// Returns how late the session task can run without endangering the session.
+    ///
+    /// A ping is due within 1/3 of the timeout after the last request, and the connection counts as
+    /// dead after 2/3.
     pub(crate) fn max_stall_ms(&self) -> u64 {
         (self.timeout_ms / 3).max(1)
     }
@@ -149,12 +158,12 @@ impl Keepalive {
         (self.timeout_ms * 2 / 3).max(1)
     }
 
-    /// Nothing heard until then: the connection is dead.
+    /// Returns when the connection counts as dead unless more data is received.
     pub(crate) fn read_deadline(&self) -> Time {
         self.last_recv.plus(self.read_timeout_ms())
     }
 
-    /// Nothing sent until then: ping.
+    /// Returns when to send a ping unless another request is sent first.
     pub(crate) fn ping_at(&self) -> Time {
         let half = self.read_timeout_ms() / 2;
         let idle = if half > PING_MARGIN_MS {
@@ -166,19 +175,21 @@ impl Keepalive {
             .plus(idle.min(half).min(MAX_PING_INTERVAL_MS + 1))
     }
 
-    /// Returns until when the session lives if its server is in contact with the leader. `quorum`
-    /// has the deadline that does not assume that.
+    /// Returns the earliest time the session can expire, assuming its server is in contact with the
+    /// leader. The `quorum` module computes a deadline without that assumption.
     pub(crate) fn safe_until(&self) -> Option<Time> {
         self.renewal.map(|renewal| renewal.safe_until)
     }
 
-    /// Until then the session is safe, and its connection does not count as dead.
+    /// Returns when the session becomes unsafe or the connection counts as dead, whichever is
+    /// first.
     pub(crate) fn health_deadline(&self) -> Time {
         let safe_until = self.safe_until().unwrap_or_default();
         safe_until.min(self.read_deadline())
     }
 
-    /// Nothing heard until then: the session is given up, whatever a server says later.
+    /// Returns when the session expires locally unless more data is received. Expiry is final, even
+    /// if a server would still accept the session.
     pub(crate) fn expiry(&self) -> Time {
         self.last_recv
             .plus(self.timeout_ms.saturating_add(self.timeout_ms / 3))
@@ -214,11 +225,11 @@ mod tests {
         keepalive.on_recv(Time(9_000));
         assert!(keepalive.on_ping_reply());
         assert_eq!(keepalive.health_deadline(), Time(11_000));
-        // An older request's answer, behind a newer one's, takes nothing back.
+        // A late reply to an older request does not move the deadline back.
         assert!(keepalive.on_ping_reply());
         keepalive.record_renewal(Time(2_000));
         assert_eq!(keepalive.health_deadline(), Time(14_000));
-        // Answers to nothing, and what came of a connection that is gone.
+        // Unsolicited replies and pings from a lost connection do not count.
         assert!(!keepalive.on_ping_reply());
         keepalive.on_ping_sent(Time(9_500));
         keepalive.on_connection_lost();
@@ -236,7 +247,7 @@ mod tests {
         assert_eq!(keepalive.close_timeout_ms(), 1_000);
         assert_eq!(keepalive.safe_until(), Some(Time(3_000)));
         assert_eq!(keepalive.expiry(), Time(4_000));
-        // Whatever the timeout, a ping fits before the connection counts as dead.
+        // For any timeout, a ping is due no later than the read deadline.
         for timeout in [
             1, 2, 10, 1_000, 2_999, 3_001, 4_500, 7_000, 40_000, 1_000_000,
         ] {

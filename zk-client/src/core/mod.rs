@@ -1,38 +1,41 @@
-//! The session core: every rule of the protocol, no I/O, no clock, no runtime.
+//! The session core: the client protocol as a sans-I/O state machine, with no clock or runtime.
 //!
-//! [`SessionCore::handle`] takes one [`Input`] with the time at which it happened; afterwards
-//! [`poll_output`](SessionCore::poll_output) yields what must be done, in order, [`outgoing`](SessionCore::outgoing) holds
-//! bytes for the transport, and [`next_deadline`](SessionCore::next_deadline) says when to come back without an input.
-//! The driver does what it is told, entirely, before the next input.
+//! The driver passes each [`Input`] and its timestamp to [`SessionCore::handle`]. Afterward,
+//! [`poll_output`](SessionCore::poll_output) yields the resulting actions in order,
+//! [`outgoing`](SessionCore::outgoing) holds the bytes to write, and
+//! [`next_deadline`](SessionCore::next_deadline) returns when to call again if no input arrives.
+//! The driver must process all outputs before the next input.
 //!
-//! | file | decides |
+//! This file defines the connection phases and their transitions. The submodules cover the rest:
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | `handshake` | what a connect response means |
-//! | `inflight` | xids, matching, who waits for what |
-//! | `keepalive` | pings, dead connections, local judgement of expiry |
+//! | `handshake` | interpreting the connect response |
+//! | `inflight` | assigning xids and matching replies to requests |
+//! | `keepalive` | pings, dead connection detection and local session expiry |
 //! | `quorum` | the safety deadline, and the heartbeats that extend it |
-//! | `watches` | who is told of an event, what is set again, what is removed |
-//! | `reconnect` | which host next, and when |
-//! | `rebalance` | whether a new list of hosts moves this client, and how |
-//! | `attempts` | what became of each host's last attempt, in words |
-//! | `auth` | credentials to send again |
-//! | `frames` | what a frame from a server means |
-//! | `sending` | what is sent, and what has to wait |
-//! | `frame_limits` | how long frames may be, each way |
-//! | `disconnect_hint` | why a server may have hung up without a word |
-//! | `deadline` | what ends a connection, a session or the client, and what that does to everything else |
-//! | `connection_deadline` | how long requests wait for a connection |
-//! | `stall` | whether the task that drives the core ran in time |
-//! | `invariants` | what holds between two inputs |
-//! | here | the phases, and what goes from one to the next |
+//! | `watches` | dispatching events, and restoring and removing watches |
+//! | `reconnect` | host selection and backoff |
+//! | `rebalance` | moving to another server after the server list changes |
+//! | `attempts` | the last connection failure per host, for diagnostics |
+//! | `auth` | credentials to replay on each connection |
+//! | `frames` | handling incoming frames |
+//! | `sending` | sending or queuing requests |
+//! | `frame_limits` | request and reply size limits |
+//! | `disconnect_hint` | likely causes when a server closes the connection silently |
+//! | `teardown` | ending a connection, a session or the client |
+//! | `connection_timeout` | timing out requests that wait for a connection |
+//! | `stall` | detecting that the session task ran late |
+//! | `invariants` | consistency checks between inputs |
 //!
 //! # Invariants
 //!
-//! * A request is on one connection at most, and is answered exactly once.
-//! * The clock is looked at before the input: after a long pause the loss of the session is the first thing that comes out,
-//!   and what a connection had to say by then is not heard any more (fs K3).
-//! * An event comes out before the answer that shows its change, because frames are handled in the order of arrival.
-//! * `closeSession` goes out only on the connection that carries the session.
+//! * A request is sent on at most one connection and is completed exactly once.
+//! * Deadlines are checked before each input. After a long pause, session loss is therefore the
+//!   first output, and any data still pending on the old connection is ignored (fs K3).
+//! * A watch event is emitted before any reply that reflects its change, because frames are handled
+//!   in arrival order.
+//! * `closeSession` is sent only on the connection that the session is attached to.
 
 mod attempts;
 mod auth;
@@ -82,60 +85,58 @@ pub(crate) use stall::stall_reason;
 use teardown::EndReason;
 use watches::{Delivery, WatchRegistry};
 
-/// First look for a server that takes writes, and the longest pause between two (client-protocol, 15.7).
+/// The initial and maximum intervals between probes for a read-write server
+/// (client-protocol, 15.7).
 const MIN_PROBE_INTERVAL_MS: u64 = 100;
 const MAX_PROBE_INTERVAL_MS: u64 = 60_000;
-/// A server that speaks, and has answered none of so many pings, is no server of this session.
+/// The connection is dropped after this many unanswered pings, even if the server sends other data.
 const MAX_PINGS_IN_FLIGHT: usize = 16;
-/// With this much left to write there is no room for more requests.
+/// The write buffer size at which the core applies backpressure to new requests.
 const MAX_WRITE_BUFFER_BYTES: usize = 4 << 20;
 
-/// What a session is asked to be.
+/// The session's configuration.
 #[derive(Debug)]
 pub(crate) struct Config {
-    /// Their names, for errors.
+    /// Host names for diagnostics. The core otherwise refers to hosts by index.
     pub(crate) hosts: Vec<String>,
     pub(crate) timeout_ms: i32,
     pub(crate) allow_read_only: bool,
     /// Base the safety deadline on commits instead of replies.
     pub(crate) quorum_heartbeat: bool,
-    /// Build a new session after one is lost.
+    /// Open a new session after the current one is lost.
     pub(crate) renew_session: bool,
     pub(crate) credentials: Vec<(String, Secret)>,
-    /// The longest frame that is sent.
     pub(crate) max_request_bytes: usize,
-    /// The longest answer that is taken.
     pub(crate) max_reply_bytes: usize,
     pub(crate) max_in_flight: usize,
-    /// How long requests wait for a connection.
     pub(crate) connection_timeout_ms: u64,
-    /// The longest wait before the first attempt after a lost connection.
+    /// The maximum delay before the first reconnect attempt.
     pub(crate) jitter_ms: u64,
     pub(crate) seed: u64,
 }
 
-/// Where the connection is in its life.
+/// The connection's lifecycle phase.
 #[derive(Debug)]
 enum Phase {
-    /// No transport until then.
+    /// Waiting before the next connection attempt.
     Backoff { until: Time },
-    /// The driver opens a transport.
+    /// The driver is opening a transport.
     Connecting { host: usize, deadline: Time },
-    /// The connect request is on its way.
+    /// Waiting for the connect response.
     Handshaking { host: usize, deadline: Time },
-    /// The session is attached.
+    /// The session is attached to `host`. `probing` is set if the server is read-only.
     Connected {
         host: usize,
         probing: Option<ProbeSchedule>,
     },
-    /// Nothing will happen any more.
+    /// The client has shut down permanently.
     Terminated,
 }
 
-/// The search for a server that takes writes.
+/// The schedule of probes for a read-write server while connected to a read-only one.
 #[derive(Debug)]
 struct ProbeSchedule {
-    /// `None` while a probe is out.
+    /// `None` while a probe is in flight.
     next: Option<Time>,
     interval_ms: u64,
 }
@@ -144,44 +145,46 @@ struct ProbeSchedule {
 pub(crate) struct SessionCore<S> {
     config: Config,
     phase: Phase,
-    /// The session that lives, or may still live.
+    /// The current session, as long as it may still be alive.
     session: Option<Session>,
-    /// A server that takes writes has carried this session; what read-only servers give out is valid nowhere else.
+    /// Whether the session has been attached to a read-write server. A session issued by a
+    /// read-only server is not valid on any other.
     seen_writable: bool,
-    /// The newest change that an answer showed: a server that has not seen it must not take the session.
+    /// The highest zxid seen in a reply. A server that is behind it must reject the connection.
     last_zxid: Zxid,
     keepalive: Keepalive,
     evidence: Evidence,
     /// Whether anything relies on the safety deadline.
     holding: bool,
-    /// The host that timed out last, and until when holders avoid it.
+    /// The host that timed out most recently, and how long to avoid it while `holding` is set.
     silent_host: Option<(usize, Time)>,
     rotation: HostRotation,
     attempts: ConnectAttempts,
-    /// Since when somebody waits for a connection.
+    /// When the pending requests started waiting for a connection.
     waiting_since: Option<Time>,
-    /// What was told to those who waited in vain, until a server is reached.
+    /// The reason given to requests that hit the connection timeout. Cleared on reconnect.
     unreachable_reason: Option<Arc<str>>,
-    /// Why the last connection, or session, was lost.
+    /// The reason for the most recent loss of a connection or session.
     loss_reason: Option<Arc<str>>,
-    /// When the last input came.
     last_input_at: Time,
-    /// For how long the task could not run, until a connection has outlived it.
+    /// The duration of the last task stall. Cleared once a connection has survived it.
     stall_ms: Option<u64>,
     requests: InFlight<S>,
     watches: WatchRegistry,
     credentials: Credentials<S>,
     decoder: FrameDecoder,
-    /// What is still to come of an answer that is too long.
+    /// The remaining bytes of an oversized reply that is being discarded.
     bytes_to_skip: usize,
-    /// The last bytes that came end in the middle of a frame.
+    /// Whether the data received so far ends with a partial frame.
     mid_frame: bool,
     close_deadline: Option<Time>,
     pending_move: Option<PendingMove>,
-    /// The driver ends: a connection that was silent for long may still take the goodbye.
+    /// The driver is shutting down. Deadlines are no longer checked, because a long-idle connection
+    /// may still be able to deliver `closeSession`.
     shutting_down: bool,
     state: SessionState,
-    /// To be shown once the server has taken the credentials: a client that it refuses was never connected.
+    /// The state to publish once the server accepts the credentials, so that a rejected client
+    /// never appears connected.
     pending_state: Option<SessionState>,
     out: BytesMut,
     outputs: VecDeque<Output<S>>,
@@ -225,7 +228,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// One thing that happened.
+    /// Processes one input that occurred at `now`.
     pub(crate) fn handle(&mut self, now: Time, input: Input<'_, S>) {
         self.shutting_down |= matches!(input, Input::ShuttingDown);
         if !self.shutting_down {
@@ -272,13 +275,14 @@ impl<S: ReplyTo> SessionCore<S> {
         self.outputs.pop_front()
     }
 
-    /// Bytes for the transport, in order. The driver takes them; what it could not write when the transport is dropped
-    /// is void.
+    /// Returns the buffer of bytes for the driver to write to the transport.
+    ///
+    /// Bytes that are still unwritten when the transport is dropped are discarded.
     pub(crate) fn outgoing(&mut self) -> &mut BytesMut {
         &mut self.out
     }
 
-    /// When to call [`handle`](Self::handle) at the latest.
+    /// Returns the latest time at which [`handle`](Self::handle) must be called again.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let phase = match &self.phase {
             Phase::Terminated => return None,
@@ -311,13 +315,16 @@ impl<S: ReplyTo> SessionCore<S> {
         )
     }
 
-    /// From when on the session is given up, whatever a server says later.
+    /// Returns when the client will consider the session expired, regardless of any later reply.
     pub(crate) fn session_expiry(&self) -> Option<Time> {
         self.session.as_ref().map(|_| self.keepalive.expiry())
     }
 
-    /// From when on a server may have ended the session, unless it answers before; connected or not. `None` also once the
-    /// session is being closed: it ends as soon as a server hears of that.
+    /// Returns the earliest time at which the ensemble could expire the session, whether or not the
+    /// client is connected.
+    ///
+    /// Returns `None` if there is no session or it is closing, since it then ends as soon as a
+    /// server receives the close request.
     pub(crate) fn safety_deadline(&self) -> Option<Time> {
         self.session
             .as_ref()
@@ -328,31 +335,33 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// From when on the session is unsafe, or its connection counts as dead, whether or not anybody has noticed.
+    /// Returns when the session becomes unsafe or its connection counts as dead, whichever is
+    /// first.
     pub(crate) fn health_deadline(&self) -> Option<Time> {
         self.session
             .as_ref()
             .map(|_| self.keepalive.health_deadline())
     }
 
-    /// Whether more requests should be given in; more are taken all the same.
+    /// Returns whether the driver should submit more requests. This is advisory; the core accepts
+    /// them either way.
     pub(crate) fn has_capacity(&self) -> bool {
         self.requests.has_capacity()
             && self.credentials.in_flight() < self.config.max_in_flight
             && self.out.len() < MAX_WRITE_BUFFER_BYTES
     }
 
-    /// The session's timeout, as granted; before that, as asked for.
+    /// Returns the negotiated session timeout, or the requested one before the handshake.
     pub(crate) fn timeout_ms(&self) -> u64 {
         self.keepalive.timeout_ms()
     }
 
-    /// Requests that are sent and not answered.
+    /// Returns the number of requests that are awaiting a reply.
     pub(crate) fn in_flight(&self) -> usize {
         self.requests.in_flight()
     }
 
-    /// Whether the server owes answers to more than one request, pings and credentials included.
+    /// Returns true if more than one reply is outstanding, including ping and auth replies.
     pub(crate) fn has_multiple_outstanding(&self) -> bool {
         let outstanding = self.credentials.in_flight() + self.keepalive.pings_in_flight();
         self.in_flight() + outstanding > 1
@@ -362,7 +371,7 @@ impl<S: ReplyTo> SessionCore<S> {
         matches!(self.phase, Phase::Terminated)
     }
 
-    /// Deadlines that have passed, the gravest first.
+    /// Handles all elapsed deadlines, the most severe first.
     fn check_deadlines(&mut self, now: Time) {
         if self.close_deadline.is_some_and(|deadline| now >= deadline) {
             self.terminate(EndReason::Closed { confirmed: false });
@@ -382,13 +391,13 @@ impl<S: ReplyTo> SessionCore<S> {
         match &mut self.phase {
             Phase::Backoff { until } if now >= *until => self.connect(now),
             Phase::Connecting { deadline, .. } if now >= *deadline => {
-                self.time_out(now, "no connection in time");
+                self.time_out(now, "timed out connecting");
             }
             Phase::Handshaking { deadline, .. } if now >= *deadline => {
-                self.time_out(now, "connected, but no handshake in time");
+                self.time_out(now, "connected, but the handshake timed out");
             }
             Phase::Connected { .. } if now >= self.keepalive.read_deadline() => {
-                self.drop_connection(now, "nothing heard for too long".into());
+                self.drop_connection(now, "timed out waiting for data from the server".into());
             }
             Phase::Connected { host, probing } => {
                 if let Some(probing) = probing
@@ -399,7 +408,8 @@ impl<S: ReplyTo> SessionCore<S> {
                             probing.next = None;
                             self.outputs.push_back(Output::Probe { host: other });
                         }
-                        // The only server may find its ensemble again: the next connection shows.
+                        // With only one host, probe that host, since it may have rejoined its
+                        // quorum.
                         None => {
                             probing.next = None;
                             self.outputs.push_back(Output::Probe { host: *host });
@@ -407,10 +417,11 @@ impl<S: ReplyTo> SessionCore<S> {
                     }
                 }
                 if now >= self.keepalive.ping_at() {
-                    // Behind a long frame that is still coming their answers may yet be.
+                    // The ping replies may be queued after a large frame that is still arriving.
                     let too_many_pings = self.keepalive.pings_in_flight() >= MAX_PINGS_IN_FLIGHT;
                     if too_many_pings && !self.mid_frame {
-                        return self.drop_connection(now, "no ping is answered".into());
+                        return self
+                            .drop_connection(now, "the server stopped replying to pings".into());
                     }
                     inflight::write_frame(&mut self.out, Xid::PING, OpCode::PING, &[]);
                     self.keepalive.on_ping_sent(now);
@@ -427,15 +438,15 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn set_state(&mut self, state: SessionState) {
-        // Which connections a close still needs is nobody's business: a client that is closed stays so.
+        // `Closed` is final. Reconnects made only to close the session are not reported.
         if self.state != state && self.state != SessionState::Closed {
-            tracing::info!(?state, "session state");
+            tracing::info!(?state, "session state changed");
             self.state = state;
             self.outputs.push_back(Output::State(state));
         }
     }
 
-    /// The server has taken all of this client.
+    /// Publishes the `Connected` state once the server has accepted all credentials.
     fn publish_pending_state(&mut self) {
         if let Some(state) = self.pending_state.take() {
             self.attempts.on_success();
@@ -458,7 +469,7 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         };
         (self.bytes_to_skip, self.mid_frame) = (0, false);
-        // What a read-only server gave out is unknown to the others.
+        // Don't resume a session issued by a read-only server; other servers do not know it.
         let session = self.session.as_ref().filter(|_| self.seen_writable);
         handshake::write_request(
             &mut self.out,
@@ -471,7 +482,8 @@ impl<S: ReplyTo> SessionCore<S> {
         self.keepalive.on_ping_sent(now);
     }
 
-    /// The session is attached: credentials, watches, requests, in this order (client-protocol, 15.4).
+    /// Handles a successful handshake by sending credentials, watches and queued requests, in that
+    /// order (client-protocol, 15.4).
     fn on_attached(&mut self, now: Time, session: Session, timeout_ms: u64, read_only: bool) {
         let Phase::Handshaking { host, .. } = self.phase else {
             return;
@@ -484,10 +496,11 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.keepalive.on_attached(now, timeout_ms, read_only);
         self.rotation.on_attached(now);
-        let reason = "it has taken the session, and not answered the credentials";
+        let reason = "session established, but no reply to the authentication request";
         self.attempts.on_failure(host, reason.into());
         if !self.credentials.has_waiters() {
-            // Requests are sent now; credentials wait for their answer, over all connections that end before it.
+            // Queued requests are sent now, so their connection timeout stops. For a pending
+            // `add_auth` it keeps running across reconnects until the reply arrives.
             self.waiting_since = None;
         }
         self.unreachable_reason = None;
@@ -522,19 +535,19 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         };
         if writable {
-            // The connection has done what it was for.
+            // This disconnect is deliberate, so don't count it as a failure.
             self.rotation.on_success();
             self.rotation.prefer(other);
-            self.drop_connection(now, "left for a server that takes writes".into());
+            self.drop_connection(now, "disconnected to switch to a read-write server".into());
         } else {
             probing.interval_ms = (probing.interval_ms * 2).min(MAX_PROBE_INTERVAL_MS);
             probing.next = Some(now.plus(probing.interval_ms));
-            // The next probe is for the next host.
+            // Probe a different host next time.
             self.rotation.next_host();
         }
     }
 
-    /// The driver's transport is gone.
+    /// Handles the loss of the driver's transport.
     fn on_disconnected(&mut self, now: Time, reason: FailureReason) {
         if matches!(
             self.phase,
@@ -544,7 +557,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// The number and the password of the session that lives, or may.
+    /// Returns the id and password of the current session, if any.
     pub(crate) fn session_credentials(&self) -> Option<(SessionId, Password)> {
         let session = self.session.as_ref()?;
         Some((session.id, session.password.clone()))

@@ -1,14 +1,15 @@
-//! The safety deadline: until when the *ensemble* cannot expire the session.
+//! The safety deadline, before which the *ensemble* cannot expire the session.
 //!
-//! A reply only proves that one server saw the session. Sessions expire on the leader, and a
+//! A reply only proves that a single server saw the session. Sessions expire on the leader, and a
 //! follower reports activity only in its replies to the leader's pings, every `tickTime / 2`.
 //! Forwarded requests do not count. So a request R extends the deadline to its send time plus the
 //! session timeout only after two more steps on the same connection:
 //!
 //! 1. A write that was sent at least one ping interval after R's reply commits. The leader queued a
 //!    ping before that commit, and the follower handles both in order, so it has reported R.
-//! 2. A write that was sent after that reply commits. It followed the report to the leader, which
-//!    therefore renewed the session, and had a quorum. Any later leader starts the timeout anew.
+//! 2. A write that was sent after the reply to the first write commits. It reached the leader after
+//!    the report, so the leader renewed the session and still had a quorum. Any later leader
+//!    restarts the timeout.
 //!
 //! Step 1 alone is not enough: a stalled quorum connection can deliver the ping and the commit
 //! together, and then lose the report.
@@ -44,7 +45,7 @@ struct Sample {
     deadline: Time,
 }
 
-/// Candidate deadlines at each step of the argument above. `Time(0)` stands for none.
+/// Candidate deadlines at each step described in the module docs. `Time(0)` means none.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     /// The shortest timeout negotiated for this session. A new leader uses the original one.
@@ -57,7 +58,7 @@ pub(super) struct Evidence {
     confirmed: Time,
     /// When the heartbeat in flight was sent.
     heartbeat_sent: Option<Time>,
-    /// Delays the heartbeat after one that was rejected.
+    /// The earliest time to retry after a rejected heartbeat.
     retry_at: Time,
 }
 
@@ -79,7 +80,7 @@ impl Evidence {
         self.confirmed = self.confirmed.min(self.reported);
     }
 
-    /// Drops what the next connection's commits cannot confirm.
+    /// Discards the candidates that commits on a new connection cannot confirm.
     pub(super) fn on_connection_lost(&mut self) {
         *self = Self {
             timeout_ms: self.timeout_ms,
@@ -128,7 +129,8 @@ impl Evidence {
         self.confirmed = self.confirmed.max(stamp.confirms);
     }
 
-    /// Returns when the next heartbeat is due: once half the timeout is left, and it would help.
+    /// Returns when the next heartbeat is due: once at most half the timeout remains and a commit
+    /// would make progress.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
         if self.heartbeat_sent.is_some() {
             return None;
@@ -150,7 +152,8 @@ impl Evidence {
     }
 }
 
-/// Returns whether a reply shows that the leader accepted the session, and a quorum logged that.
+/// Returns whether a reply proves that the leader accepted the session and a quorum logged the
+/// write.
 pub(super) fn proves_commit(op: OpCode, err: ErrorCode, body: &Bytes) -> bool {
     match op {
         _ if err != ErrorCode::OK => false,
@@ -203,16 +206,16 @@ impl<S: ReplyTo> SessionCore<S> {
         wanted.then(|| self.evidence.heartbeat_at()).flatten()
     }
 
-    /// Returns when an unanswered heartbeat ends the connection.
+    /// Returns when to drop the connection if the heartbeat in flight gets no reply.
     pub(super) fn failover_at(&self) -> Option<Time> {
         let at = self.evidence.failover_at(self.keepalive.last_recv());
         at.filter(|_| self.wants_heartbeats())
     }
 
-    /// Returns the next host to try, and the timeout of that attempt.
+    /// Returns the next host to try and the timeout for that attempt.
     ///
-    /// A frozen server accepts connections and never replies. While work is running, one attempt
-    /// with the usual timeout could use up all the time that is left until the deadline.
+    /// A frozen server accepts connections and never replies. While the application relies on the
+    /// safety deadline, one attempt with the default timeout could use up all the remaining time.
     pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
         let hosts = self.rotation.host_count();
         let (host, default_timeout_ms) = (
@@ -241,7 +244,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.drop_connection(now, reason.into());
     }
 
-    /// Shortens a reconnect backoff that could outlast the deadline of something held.
+    /// Caps the reconnect backoff while the application relies on the safety deadline.
     pub(super) fn limit_backoff(&self, now: Time, until: Time) -> Time {
         match self.holding && self.session.is_some() {
             true => until.min(now.plus(self.timeout_ms().div_ceil(32))),
@@ -266,7 +269,11 @@ impl<S: ReplyTo> SessionCore<S> {
         self.evidence.heartbeat_sent = None;
         if !committed {
             let session_id = self.session_id();
-            tracing::warn!(%session_id, %err, "quorum heartbeat rejected; the safety deadline was not extended");
+            tracing::warn!(
+                %session_id,
+                error = %err,
+                "quorum heartbeat rejected; the safety deadline was not extended"
+            );
             self.evidence.retry_at = now.plus(self.evidence.timeout_ms.div_ceil(16));
         }
     }
@@ -334,7 +341,7 @@ mod tests {
                 }
                 _ => {}
             }
-            // A partition may begin at any moment, and freeze the leader's view.
+            // A partition could start at any moment and freeze the leader's view.
             assert!(
                 evidence.deadline() <= expiry,
                 "seed {seed}, tick {tick}, {now:?}"

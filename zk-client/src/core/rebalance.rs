@@ -1,36 +1,38 @@
-//! Another list of hosts, at run time: which connection is left for another server, and how, so that nobody's request fails by it.
+//! Moving to another server after the host list changes, without failing requests.
 //!
-//! The client finds its server's place in the new list. If it leaves that server, it first waits for a random moment, so that the clients of one
-//! server do not all come to the next one at once. From then on it sends nothing more, waits until the server has answered what was sent, and connects
-//! to the next host. The session stays the same.
+//! A client that has to move first waits for a random delay, so that a server's clients do not all
+//! reconnect at once. It then stops sending, waits for the replies to its in-flight requests, and
+//! connects to the next host with the same session.
 
 use super::event::{Output, ReplyTo, Time};
 use super::{Phase, SessionCore};
 
-/// How long a server may take for the last answers. It has been slow, or it is gone.
+/// How long to wait for outstanding replies before moving anyway.
 const DRAIN_TIMEOUT_MS: u64 = 1_000;
 
-/// The number of a host that is not in the list any more.
+/// The index of a host that was removed from the list.
 const REMOVED_HOST: usize = usize::MAX;
 
-/// The connection is to be left.
+/// A scheduled move to another server.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PendingMove {
-    /// From then on nothing is sent.
+    /// When to stop sending requests.
     drain_at: Time,
-    /// Then it ends, whatever is not answered.
+    /// When to drop the connection even if replies are outstanding.
     deadline: Time,
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Takes another list of hosts. Whoever calls this has looked at the clock with the same time before, and done what came of it: the numbers in
-    /// outputs are those of one list.
+    /// Replaces the host list and schedules a move if necessary.
+    ///
+    /// The driver must first tick the core with the same `now` and drain its outputs, so that no
+    /// pending output has an index into the old list.
     pub(super) fn replace_hosts(&mut self, now: Time, hosts: Vec<String>) {
         let names_host =
             |output: &Output<S>| matches!(output, Output::Connect { .. } | Output::Probe { .. });
         debug_assert!(
             !self.outputs.iter().any(names_host),
-            "an output names a host of the old list"
+            "a pending output refers to the old host list"
         );
         let old_indices = self.attempts.replace_hosts(hosts);
         let is_connected = matches!(self.phase, Phase::Connected { .. });
@@ -52,7 +54,7 @@ impl<S: ReplyTo> SessionCore<S> {
             ..
         } = &mut self.phase
         {
-            // The answer to a probe that is out would name a host of the old list.
+            // Restart probing, since a probe in flight would report an index into the old list.
             probing.next = Some(now);
         }
         if !should_move || self.close_deadline.is_some() {
@@ -63,11 +65,14 @@ impl<S: ReplyTo> SessionCore<S> {
             self.pending_move
                 .get_or_insert(PendingMove { drain_at, deadline });
         } else {
-            self.drop_connection(now, "left for a host of the new list".into());
+            self.drop_connection(
+                now,
+                "moving to another server because the host list changed".into(),
+            );
         }
     }
 
-    /// When something is to be done for that.
+    /// Returns when the pending move next needs to advance.
     pub(super) fn next_move_deadline(&self) -> Option<Time> {
         let PendingMove { drain_at, deadline } = self.pending_move?;
         Some(if self.last_input_at < drain_at {
@@ -77,13 +82,13 @@ impl<S: ReplyTo> SessionCore<S> {
         })
     }
 
-    /// Goes on with it.
+    /// Drains the connection once the move is due, then reconnects to the next host.
     pub(super) fn advance_move(&mut self, now: Time) {
         let Some(PendingMove { drain_at, deadline }) = self.pending_move else {
             return;
         };
         if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
-            // It has ended by itself, or will.
+            // The connection is already lost or closing.
             return self.cancel_move(now);
         }
         if now < drain_at {
@@ -94,11 +99,14 @@ impl<S: ReplyTo> SessionCore<S> {
         if is_drained || now >= deadline {
             self.pending_move = None;
             self.requests.set_paused(false);
-            // The connection has done what it was for.
+            // A deliberate disconnect must not increase the backoff.
             self.rotation.on_success();
-            self.drop_connection(now, "left for a host of the new list".into());
+            self.drop_connection(
+                now,
+                "moving to another server because the host list changed".into(),
+            );
             if matches!(self.phase, Phase::Backoff { .. }) {
-                // The random wait was before.
+                // The jitter was already applied before draining.
                 self.connect(now);
             }
         }

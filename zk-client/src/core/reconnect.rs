@@ -1,9 +1,11 @@
-//! Which host is tried next, and when. Pure arithmetic over a seed; it must not know names or sockets.
+//! Host selection and reconnect backoff, deterministic for a given seed.
 //!
-//! The list is shuffled once, then walked round and round. Inside of a round there is no wait; a round without success is
-//! followed by a wait that doubles from [`MIN_BACKOFF_MS`] to [`MAX_BACKOFF_MS`], with half of it left to chance: clients
-//! that lost one server together must not come back together (fs C13). A server that takes the session and then is of no
-//! use has not ended the round: the wait begins anew only with a connection that did its work, or stood for long.
+//! The host list is shuffled once and then tried round-robin, with no delay within a round. After
+//! each failed round the backoff doubles, from [`MIN_BACKOFF_MS`] up to [`MAX_BACKOFF_MS`]. Half of
+//! it is jitter, so that clients that lost the same server do not reconnect together (fs C13).
+//!
+//! A successful handshake alone does not reset the backoff. The connection must also serve a
+//! request or a ping, or stay up for [`MAX_BACKOFF_MS`].
 
 use super::event::Time;
 
@@ -14,13 +16,13 @@ const MAX_BACKOFF_MS: u64 = 5_000;
 pub(crate) struct HostRotation {
     order: Vec<usize>,
     next: usize,
-    /// Attempts since the last success.
+    /// Failed attempts since the last success.
     failed_attempts: usize,
-    /// Rounds that failed since the last success.
+    /// Failed rounds since the last success.
     failed_rounds: u32,
-    /// When the session was attached, as long as the connection has shown no use.
+    /// When the session was attached, or `None` once the connection has served a request or a ping.
     unproven_since: Option<Time>,
-    /// The longest wait before the first attempt after a lost connection; all of it is left to chance.
+    /// The maximum random delay before the first attempt after a connection loss.
     max_jitter_ms: u64,
     rng: fastrand::Rng,
 }
@@ -45,33 +47,36 @@ impl HostRotation {
         self.order.len()
     }
 
-    /// The host to try now.
+    /// Returns the next host to try and advances the rotation.
     pub(crate) fn next_host(&mut self) -> usize {
         let host = self.order[self.next % self.order.len()];
         self.next = (self.next + 1) % self.order.len();
         host
     }
 
-    /// The host that would be next, without taking it, other than `exclude` if there is another.
+    /// Returns the next host other than `exclude`, if any, without advancing the rotation.
     pub(crate) fn peek_other(&self, exclude: usize) -> Option<usize> {
         (0..self.order.len())
             .map(|ahead| self.order[(self.next + ahead) % self.order.len()])
             .find(|host| *host != exclude)
     }
 
-    /// Makes this host the next one.
+    /// Makes `host` the next host to try.
     pub(crate) fn prefer(&mut self, host: usize) {
         if let Some(position) = self.order.iter().position(|other| *other == host) {
             self.next = position;
         }
     }
 
-    /// Another list of hosts. `known` has for each of them the number that it had before, and `at` is the number of the one that the client is
-    /// connected to. Says whether the client is to leave it.
+    /// Replaces the host list and returns whether the client should leave its current host.
     ///
-    /// All clients together are spread over all hosts afterwards if they were before, and no more of them move than have to: that is ZooKeeper's
-    /// own rule. If there are more hosts than before, clients leave for a new one as often as the share of their host has become smaller. Clients of
-    /// a host that is gone go to those that have room.
+    /// `old_indices` maps each new host to its index in the old list, and `current` is the old
+    /// index of the current host.
+    ///
+    /// This follows ZooKeeper's rebalancing rule, which keeps clients evenly spread while moving as
+    /// few as possible. If the list grows, a client moves to a new host with probability
+    /// `1 - old_count / new_count`. Clients of a removed host move to the hosts that are below
+    /// their fair share.
     pub(crate) fn replace_hosts(
         &mut self,
         old_indices: &[Option<usize>],
@@ -83,12 +88,13 @@ impl HostRotation {
         self.rng.shuffle(&mut kept);
         self.rng.shuffle(&mut added);
         let is_removed = current.is_some_and(|current| !old_indices.contains(&Some(current)));
-        #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 servers")]
+        #[expect(clippy::cast_precision_loss, reason = "host counts are far below 2^52")]
         let share = |part: usize, whole: usize| part as f64 / whole as f64;
         let should_move = current.is_some()
             && (is_removed
                 || new_count > old_count && self.rng.f64() >= share(old_count, new_count));
-        // Where a host is gone, and there are not more than before: the others' share grows by that much, and new ones need a whole one.
+        // If the current host was removed and the list did not grow, each kept host needs only the
+        // increase in its share, while each added host needs a full share.
         let prefer_kept = is_removed
             && new_count <= old_count
             && self.rng.f64()
@@ -107,12 +113,12 @@ impl HostRotation {
         should_move
     }
 
-    /// A server has taken the session; whether it is of any use is not known.
+    /// Records a successful handshake, which does not yet reset the backoff.
     pub(crate) fn on_attached(&mut self, now: Time) {
         self.unproven_since = Some(now);
     }
 
-    /// The connection is of use: somebody's request was answered, or a ping.
+    /// Resets the backoff after the server replied to an application request or a ping.
     pub(crate) fn on_success(&mut self) {
         (
             self.failed_attempts,
@@ -121,11 +127,12 @@ impl HostRotation {
         ) = (0, 0, None);
     }
 
-    /// When to try after a connection with a session is lost.
+    /// Returns when to reconnect after losing an established connection.
     pub(crate) fn retry_at_after_loss(&mut self, now: Time) -> Time {
         let jitter_ms = self.random_jitter_ms();
         let at = match self.unproven_since {
-            // It was taken and dropped at once: without a wait that grows this would go on at full speed.
+            // Back off, or a server that accepts the session and then drops it would cause a busy
+            // loop.
             Some(attached_at) if now < attached_at.plus(MAX_BACKOFF_MS) => {
                 self.retry_at_after_failure(now)
             }
@@ -137,7 +144,8 @@ impl HostRotation {
         at.plus(jitter_ms)
     }
 
-    /// When to try after the session is lost: to get a new one is no repetition.
+    /// Returns when to connect after session expiry. A new session is not a retry, so only jitter
+    /// applies.
     pub(crate) fn retry_at_after_expiry(&mut self, now: Time) -> Time {
         now.plus(self.random_jitter_ms())
     }
@@ -146,12 +154,12 @@ impl HostRotation {
         self.rng.u64(0..=self.max_jitter_ms)
     }
 
-    /// How many times all hosts were tried in vain since the last connection that was of use.
+    /// Returns the number of failed rounds over all hosts since the backoff was last reset.
     pub(crate) fn failed_rounds(&self) -> u32 {
         self.failed_rounds
     }
 
-    /// When to try after an attempt failed.
+    /// Records a failed attempt and returns when to try again.
     pub(crate) fn retry_at_after_failure(&mut self, now: Time) -> Time {
         self.failed_attempts += 1;
         if !self.failed_attempts.is_multiple_of(self.order.len()) {
@@ -210,7 +218,7 @@ mod tests {
             (100..=200).contains(&backoffs[0]) && backoffs[10] >= 2_500,
             "{backoffs:?}"
         );
-        // It stood for long, though nobody asked it for anything.
+        // A long-lived connection resets the backoff even if it served no request.
         assert_eq!(lost_after(&mut rotation, MAX_BACKOFF_MS), 0);
         assert!(lost_after(&mut rotation, 1) <= 200);
         rotation.on_attached(Time(0));
@@ -218,15 +226,16 @@ mod tests {
         assert_eq!(rotation.retry_at_after_loss(Time(1)), Time(1));
     }
 
-    /// 12,000 clients, spread evenly over servers of which some go and others come.
+    /// Simulates 12,000 evenly spread clients while hosts are added and removed.
     #[test]
     fn host_list_update_moves_fair_share_of_clients() {
         for (old_count, old_indices, must_move) in [
-            // One more; two more; the same.
+            // One added; two added; only reordered.
             (3, vec![Some(0), Some(1), Some(2), None], 0.25),
             (1, vec![None, Some(0), None], 2.0 / 3.0),
             (3, vec![Some(2), Some(0), Some(1)], 0.0),
-            // One fewer; one replaced; one replaced and one fewer; all replaced; one of three stays, and there are more.
+            // One removed; one replaced; one replaced and one removed; all replaced; one of three
+            // kept in a longer list.
             (4, vec![Some(0), Some(3), Some(2)], 0.25),
             (3, vec![Some(0), None, Some(2)], 1.0 / 3.0),
             (4, vec![Some(0), None, Some(2)], 0.5),
@@ -242,7 +251,7 @@ mod tests {
                     .position(|old_index| *old_index == Some(current));
                 let host = match rotation.replace_hosts(&old_indices, Some(current)) {
                     true => rotation.next_host(),
-                    false => kept_index.expect("nobody stays with a host that is gone"),
+                    false => kept_index.expect("clients always leave a removed host"),
                 };
                 moved += f64::from(u8::from(kept_index != Some(host))) / 12_000.0;
                 clients[host] += 1.0 / 12_000.0;
@@ -252,7 +261,7 @@ mod tests {
             assert!(is_fair, "{old_indices:?}: {clients:?}");
             assert!((moved - must_move).abs() < 0.02, "{old_indices:?}: {moved}");
         }
-        // Who is not connected has all to choose from.
+        // A disconnected client has no host to leave.
         assert!(!HostRotation::new(3, 0, 1).replace_hosts(&[None, None], None));
     }
 

@@ -1,5 +1,4 @@
-//! What is sent, and what has to wait, in which order: requests, credentials, watches that are set again or removed. It must
-//! not know why a connection comes or goes.
+//! Sending and queuing of requests, credentials and watch maintenance.
 
 use bytes::BytesMut;
 use zk_proto::jute::Encode as _;
@@ -17,7 +16,7 @@ use crate::session::SessionState;
 impl<S: ReplyTo> SessionCore<S> {
     pub(super) fn submit(&mut self, now: Time, submission: Submission<'_>, slot: S) {
         if slot.is_abandoned() {
-            // Its future was dropped before it could be sent.
+            // The caller dropped the future before the request was sent.
             return;
         }
         if let Some(kind) = self.request_size_error(&submission) {
@@ -45,7 +44,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.send(now, submission, slot);
             }
             _ => {
-                // On a connection it waits for room, which says nothing of the time without one.
+                // Waiting for in-flight capacity does not count toward the connection timeout.
                 if !matches!(self.phase, Phase::Connected { .. }) {
                     self.waiting_since.get_or_insert(now);
                 }
@@ -61,7 +60,8 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         let max_bytes = self.config.max_request_bytes / 2;
         let replacement = match strategy {
-            // Two paths that no request holds are left to servers since 3.9, which need one.
+            // The path would not fit in one request twice. Send the plain request, which is enough
+            // for servers since 3.9.
             WatchStrategy::WithRecursive
                 if submission.body.len() + set_watches_bytes("") > max_bytes =>
             {
@@ -70,7 +70,7 @@ impl<S: ReplyTo> SessionCore<S> {
             WatchStrategy::Direct => None,
             WatchStrategy::CoveredByPersistent => {
                 let mut body = BytesMut::from(&*submission.body);
-                // Whether to watch is the last byte of each read that can.
+                // The watch flag is the last byte of every read request that has one.
                 if let Some(watch) = body.last_mut() {
                     *watch = 0;
                 }
@@ -78,7 +78,7 @@ impl<S: ReplyTo> SessionCore<S> {
             }
             WatchStrategy::WithRecursive => {
                 let path = || Some(vec![submission.path.as_deref().unwrap_or_default().into()]);
-                // Servers want all lists.
+                // Servers require every list to be present.
                 let none = || Some(Vec::new());
                 let both = SetWatches2 {
                     relative_zxid: Zxid(0),
@@ -100,7 +100,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn send_unsent(&mut self, now: Time) {
-        // What was submitted before a close goes before it, however much that is.
+        // Requests submitted before a close are sent before it, regardless of the in-flight limit.
         while (self.requests.can_send() || self.close_deadline.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {

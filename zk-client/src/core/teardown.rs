@@ -1,5 +1,7 @@
-//! What ends a connection, a session or the client, and what that does to everything else: requests are answered, watches
-//! told, the next attempt planned. Each is told in the order that user code may rely on.
+//! Teardown of a connection, a session or the whole client.
+//!
+//! Teardown publishes the new state, notifies watchers, fails requests and schedules the next
+//! connection attempt. Applications may rely on the order of these notifications.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,10 +19,10 @@ use super::{Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
-/// How long a client that nobody holds tries to close its session.
+/// How long the client tries to close its session after the last handle is dropped.
 pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
 
-/// Why a session, or the client, is over.
+/// The reason why a session or the client ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum EndReason {
     Expired(SessionId),
@@ -55,9 +57,10 @@ impl EndReason {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Nobody holds the client, and nobody waits for its end. Without a connection it tries for one all the same, as long as
-    /// an answer may take: what hangs on the session (the node of an acquire that was given up) would else be in the way
-    /// of others for a whole timeout.
+    /// Closes the session with a short timeout after the last handle is dropped.
+    ///
+    /// The client reconnects for this if necessary. Otherwise its ephemeral nodes, such as the lock
+    /// node of a canceled acquire, would block other clients for a full session timeout.
     pub(super) fn on_handles_dropped(&mut self, now: Time) {
         self.close(
             now,
@@ -70,15 +73,16 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         }
         self.close_deadline = Some(now.plus(timeout_ms));
-        // What hangs on the session ends as soon as a server hears of the close: its owners must know before.
+        // Ephemeral nodes disappear as soon as a server receives the close, so their owners must be
+        // notified first.
         self.set_state(SessionState::Closed);
         match &mut self.phase {
             Phase::Connected { .. } => {
                 self.send_unsent(now);
                 self.send_close(now);
             }
-            // There is a session, but no connection: attach once more to end it, as long as a close may take. That may be
-            // shorter than the wait before the next attempt.
+            // Reconnect immediately to close the session, since the backoff may outlast the close
+            // timeout.
             Phase::Backoff { until } if self.session.is_some() => *until = now,
             _ if self.session.is_some() => {}
             _ => self.terminate(EndReason::Closed { confirmed: true }),
@@ -90,14 +94,19 @@ impl<S: ReplyTo> SessionCore<S> {
         requests.send_internal(now, OpCode::CLOSE_SESSION, &EmptyBody, Purpose::Close, out);
     }
 
-    /// Gives the connection up, whoever began it, and plans the next.
+    /// Tears down the connection, whichever side ended it, and schedules the next attempt.
     pub(super) fn drop_connection(&mut self, now: Time, reason: FailureReason) {
         let was_connected = matches!(self.phase, Phase::Connected { .. });
         if let Phase::Connecting { host, .. }
         | Phase::Handshaking { host, .. }
         | Phase::Connected { host, .. } = self.phase
         {
-            tracing::debug!(session = %self.session_id(), host, %reason, "the connection is given up");
+            tracing::debug!(
+                session_id = %self.session_id(),
+                host,
+                %reason,
+                "dropping the connection"
+            );
             self.loss_reason = Some(Arc::from(&*reason));
             self.attempts.on_failure(host, reason);
         }
@@ -116,7 +125,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.fail_sent(sent, || ErrorKind::ConnectionLost);
         if writes_lost {
-            // A later write must not happen where an earlier one did not (fs C18). Reads wait for the next connection.
+            // A later write must not take effect without an earlier one (fs C18). Reads wait for
+            // the next connection.
             self.fail_unsent(|unsent| is_write(unsent.op), || ErrorKind::ConnectionLost);
         }
         if was_connected {
@@ -126,7 +136,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.requests.has_unsent().then_some(now)
             };
         }
-        // A close without an answer goes on: the next handshake is refused, or carries another close.
+        // An unconfirmed close stays pending. The next handshake either reports that the session is
+        // gone or is followed by another `closeSession`.
         let rounds = self.rotation.failed_rounds();
         let until = if was_connected {
             self.rotation.retry_at_after_loss(now)
@@ -141,25 +152,25 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Tells the log that no server can be reached: after the second round of attempts, then ever more rarely.
+    /// Logs that no server is reachable after 2, 4, 8, ... failed rounds.
     fn report_failed_rounds(&self, previous_rounds: u32) {
         let rounds = self.rotation.failed_rounds();
         if rounds > previous_rounds.max(1) && rounds.is_power_of_two() {
-            let (attempts, session) = (self.attempts.summary(), self.session_id());
-            tracing::warn!(%attempts, %session, "no server can be reached; the client goes on trying");
+            let (attempts, session_id) = (self.attempts.summary(), self.session_id());
+            tracing::warn!(%attempts, %session_id, "no server can be reached; retrying");
         }
     }
 
-    /// The session is over by the client's own clock.
+    /// Expires the session based on the client's own clock.
     pub(super) fn expire_locally(&mut self, now: Time) {
         let reason = format!(
-            "no server was heard for too long: {}",
+            "no server responded within the session timeout: {}",
             self.attempts.summary()
         );
         self.on_session_lost(now, reason.into());
     }
 
-    /// The session is over; the client may go on with a new one.
+    /// Ends an expired session and, if configured, schedules a new one.
     pub(super) fn on_session_lost(&mut self, now: Time, reason: FailureReason) {
         let Some(session) = self.session.take() else {
             return;
@@ -185,8 +196,10 @@ impl<S: ReplyTo> SessionCore<S> {
         };
     }
 
-    /// Everything that ends with a session, told in the order that user code may rely on: the state first. Where another
-    /// session follows, requests that were not sent wait for it, unless they were meant for this one only.
+    /// Publishes the session's final state, then notifies watchers, then fails requests.
+    ///
+    /// Applications may rely on this order. If a new session follows, unsent requests wait for it,
+    /// except for pinned requests and for writes queued after a lost write.
     fn end_session(&mut self, end: EndReason) {
         self.set_state(end.state());
         let sent = self.requests.take_sent();
@@ -206,7 +219,8 @@ impl<S: ReplyTo> SessionCore<S> {
         self.fail_unsent(should_fail, || end.error_kind());
         self.session = None;
         self.seen_writable = false;
-        // A session that starts from nothing has seen nothing: a restored ensemble must not lock the client out.
+        // Reset the zxid so that an ensemble restored from a backup does not reject the new
+        // session.
         self.last_zxid = Zxid(0);
         let timeout_ms = u64::try_from(self.config.timeout_ms).unwrap_or(1);
         self.keepalive.on_session_ended(timeout_ms);
@@ -238,7 +252,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Fails requests that were not sent and `predicate` a condition.
+    /// Fails the unsent requests that match `predicate`.
     pub(super) fn fail_unsent(
         &mut self,
         predicate: impl Fn(&Submission<'_>) -> bool,
@@ -274,7 +288,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.outputs.push_back(Output::Reply(slot, Err(error)));
     }
 
-    /// Why the last connection, or session, was lost.
+    /// Returns why the last connection or session was lost.
     pub(crate) fn loss_reason(&self) -> Option<Arc<str>> {
         self.loss_reason.clone()
     }
@@ -303,13 +317,13 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 }
 
-/// Whether a request of the user's is among them that may have changed something.
+/// Returns whether `sent` contains an application request that may have changed server state.
 fn has_writes<S>(sent: &VecDeque<SentRequest<S>>) -> bool {
     sent.iter()
         .any(|sent| matches!(sent.purpose, Purpose::User(_)) && is_write(sent.op))
 }
 
-/// The body of closeSession.
+/// The body of a `closeSession` request.
 struct EmptyBody;
 
 impl zk_proto::jute::Encode for EmptyBody {

@@ -1,18 +1,21 @@
-//! The registry of watches: who is told what, what the server must be asked to remember again after a reconnect, and what
-//! it can forget.
+//! The watch registry, which routes events to watchers and tracks the server's watches.
 //!
-//! The server keeps one entry for each path, table and connection however many watchers there are here; so watchers are
-//! counted by path, and the server's entry is removed with the last of them, unless a request on the wire may just be
-//! setting it anew. One-shot watchers leave with their first event. Paths are the server's. It must not know requests.
+//! The server keeps one entry per path, table and connection, however many local watchers there
+//! are. The registry removes that entry when the last watcher is dropped, but waits for in-flight
+//! requests that may set it again. One-shot watchers are removed on their first event. All paths
+//! are full server-side paths.
 //!
-//! Servers before 3.9 have one *mode* for each path, table and connection, and the last request decides it (client-protocol,
-//! 8.2): a one-shot watch would end a persistent one, and a recursive one would silence all others. So, on all servers,
+//! Servers before 3.9 keep one *mode* per path, table and connection, set by the latest request
+//! (client-protocol, 8.2). There, a one-shot watch would cancel a persistent one, and a recursive
+//! watch would suppress all others. The client applies these workarounds to all servers:
 //!
-//! * a one-shot watch is not asked for where a persistent one tells the same: that one carries it;
-//! * a persistent watch that joins a recursive one is set together with it, the recursive one last;
-//! * where a recursive watch is, a change of the list of children is concluded from the child's own event, unless the server is
-//!   one that tells both: such a server also tells the zxid;
-//! * a one-shot watch is not removed beside a persistent one, and when a persistent one goes, what stays is set again.
+//! * It does not request a one-shot watch if a persistent watch already delivers the same events.
+//! * It adds a persistent watch to a recursively watched path by setting both together, the
+//!   recursive one last.
+//! * On a recursively watched path, it infers `NodeChildrenChanged` from the child's own event.
+//!   Servers that send both events are recognized by the zxid in their events.
+//! * It does not remove a one-shot watch while the path has a persistent one. After removing a
+//!   persistent watch, it restores the path's remaining watches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,24 +27,24 @@ use zk_proto::session::{EventType, KeeperState, SetWatches2, WatcherType};
 use super::event::{SessionEvent, WatchKind, Watcher, WatcherId};
 use super::inflight::HEADER_BYTES;
 
-/// Paths of one setWatches request may sum up to this; the last one may overshoot (client-protocol, 15.4), as far as a frame may
-/// be long.
+/// The soft limit on the total size of the paths in one `setWatches` request.
+///
+/// The last path may exceed it (client-protocol, 15.4), up to the request size limit.
 pub(crate) const MAX_BATCH_BYTES: usize = 128 * 1024;
 
-/// What a setWatches2 request has besides its paths: the header, a zxid, five lists.
+/// The size of a `setWatches2` request without paths: the header, a zxid and five list lengths.
 const SET_WATCHES_OVERHEAD_BYTES: usize = HEADER_BYTES + 8 + 5 * 4;
 
-/// How long the frame is that sets a watch at `path` again, and nothing else.
+/// Returns the size of a frame that restores only a watch on `path`.
 pub(crate) fn set_watches_bytes(path: &str) -> usize {
     SET_WATCHES_OVERHEAD_BYTES + encoded_path_bytes(path)
 }
 
-/// How much of a list a path takes.
 fn encoded_path_bytes(path: &str) -> usize {
     4 + path.len()
 }
 
-/// What the server calls the kinds, for removal.
+/// The `removeWatches` type of each table, indexed by [`table`].
 const TABLES: [WatcherType; 4] = [
     WatcherType::DATA,
     WatcherType::CHILDREN,
@@ -49,7 +52,7 @@ const TABLES: [WatcherType; 4] = [
     WatcherType::PERSISTENT_RECURSIVE,
 ];
 
-/// The tables of one-shot watches come first.
+/// The number of one-shot tables, which come first in [`TABLES`].
 const ONESHOT_TABLES: usize = 2;
 const PERSISTENT: usize = 0;
 const RECURSIVE: usize = 1;
@@ -66,11 +69,11 @@ fn table(kind: WatchKind) -> usize {
 #[derive(Debug, Default)]
 struct PathWatches {
     watchers: Vec<(WatcherId, WatchKind)>,
-    /// Requests on the wire that may set a watch here.
+    /// The number of in-flight requests that may set a watch on this path.
     in_flight: usize,
-    /// By table of one-shot watches: the server may hold one that nobody here wants.
+    /// For each one-shot table, whether the server may hold a watch that has no local watcher.
     stale: [bool; 2],
-    /// Persistent and recursive: the server was asked for one on this connection.
+    /// Whether a persistent and a recursive watch were requested on this connection.
     persistent_registered: [bool; 2],
 }
 
@@ -81,7 +84,8 @@ impl PathWatches {
             .any(|(_, kind)| table(*kind) == table_index)
     }
 
-    /// Persistent and recursive: the server may hold one that nobody here wants.
+    /// Returns whether the server may hold a persistent and a recursive watch with no local
+    /// watcher.
     fn stale_persistent(&self) -> [bool; 2] {
         [PERSISTENT, RECURSIVE].map(|kind| {
             self.persistent_registered[kind] && !self.has_watcher_in(ONESHOT_TABLES + kind)
@@ -95,7 +99,7 @@ impl PathWatches {
             && self.persistent_registered == [false; 2]
     }
 
-    /// On the next connection the server knows what it is told again, and nothing else.
+    /// Resets the server-side state to the watches that the next connection will restore.
     fn on_connection_lost(&mut self) {
         self.in_flight = 0;
         self.stale = [false; 2];
@@ -104,55 +108,62 @@ impl PathWatches {
     }
 }
 
-/// How a watch is asked for.
+/// How to request a watch from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchStrategy {
     Direct,
-    /// Not at all: a persistent watch tells the same.
+    /// Omit the watch, because a persistent watch delivers the same events.
     CoveredByPersistent,
-    /// Together with the recursive watch that is there.
+    /// Set it together with the path's existing recursive watch.
     WithRecursive,
 }
 
-/// What the server is told when watchers have left a path.
+/// The requests to send after watchers on a path were dropped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Removal {
     pub(crate) types: Vec<WatcherType>,
-    /// What is left at the path is to be set again after that.
+    /// Whether to restore the path's remaining watches after the removal.
     pub(crate) restore_remaining: bool,
 }
 
-/// One event for one watcher.
+/// An event for one watcher, and whether it is that watcher's last.
 pub(crate) type Delivery = (WatcherId, SessionEvent, bool);
 
 #[derive(Debug, Default)]
 pub(crate) struct WatchRegistry {
     nodes: BTreeMap<Arc<str>, PathWatches>,
     next_id: u64,
-    /// At how many paths the server may hold a recursive watch: without any, ancestors need no look.
+    /// The number of paths on which the server may hold a recursive watch. While zero, events skip
+    /// the ancestor lookup.
     recursive_count: usize,
-    /// Up to this change every watch has been told: servers compare with it what they are asked to watch again.
+    /// The zxid up to which all watchers are current. When watches are restored, the server fires
+    /// those whose nodes changed after it.
     relative_zxid: Zxid,
-    /// Requests that set watches again and are not answered. Until all are, some watches have not been told of what
-    /// happened while there was no connection, whatever zxid the others' answers show.
+    /// The number of `setWatches` requests in flight.
+    ///
+    /// While nonzero, some watchers may still be missing changes from the disconnect, so
+    /// `relative_zxid` must not advance.
     pending_restores: usize,
-    /// They are those of a new connection.
+    /// Whether the pending restores follow a reconnect, so that persistent watchers need a gap
+    /// event.
     gap_pending: bool,
-    /// Where persistent watches that are not recursive were not told of the list of children since a recursive one went. They are
-    /// told of the gap when the server has taken them again.
+    /// Paths whose non-recursive persistent watchers may have missed child changes since a
+    /// recursive watch was removed. They get a gap event once their watches are restored.
     gap_paths: BTreeSet<String>,
 }
 
 impl WatchRegistry {
-    /// The server has answered something after this change.
+    /// Advances `relative_zxid` to the zxid of a reply, unless watches are being restored.
     pub(crate) fn observe_zxid(&mut self, zxid: Zxid) {
         if self.pending_restores == 0 {
             self.relative_zxid = zxid;
         }
     }
 
-    /// A request that sets watches again was answered. After the last one of a new connection persistent watchers are told of the
-    /// gap: whoever looks at the nodes then, with whatever client, misses nothing.
+    /// Handles a `setWatches` reply and returns the gap events that are now due.
+    ///
+    /// Gaps are delivered only after the last batch, so an application that then rereads the nodes,
+    /// through any client, misses no change.
     pub(crate) fn on_set_watches_reply(&mut self) -> Vec<Delivery> {
         self.pending_restores = self.pending_restores.saturating_sub(1);
         if self.pending_restores > 0 {
@@ -168,18 +179,22 @@ impl WatchRegistry {
             .collect()
     }
 
-    /// The server has refused to remove one kind of persistent watch at `path`, as those before 3.9 do. What stays there is being
-    /// set again.
+    /// Records that the server refused to remove one kind of persistent watch on `path`.
+    ///
+    /// Servers before 3.9 do this. The path's remaining watches are already being restored.
     pub(crate) fn on_remove_rejected(&mut self, path: String) {
         self.gap_paths.insert(path);
     }
 
-    /// A request that is to set a watch at `path` goes on the wire.
+    /// Records an outgoing request that sets a watch on `path`, and returns how to send it.
     pub(crate) fn on_request_sent(&mut self, path: &str, kind: WatchKind) -> WatchStrategy {
         if !self.nodes.contains_key(path) {
             self.nodes.insert(path.into(), PathWatches::default());
         }
-        let node = self.nodes.get_mut(path).expect("it was just put there");
+        let node = self
+            .nodes
+            .get_mut(path)
+            .expect("the entry was inserted above");
         node.in_flight += 1;
         let [persistent, recursive] = node.persistent_registered;
         match kind {
@@ -203,12 +218,15 @@ impl WatchRegistry {
         }
     }
 
-    /// Whether requests on the wire rely on a persistent watch at `path` that the server has just refused.
+    /// Returns whether in-flight requests may depend on a persistent watch on `path` that the
+    /// server just rejected.
     pub(crate) fn has_dependent_requests(&self, path: &str) -> bool {
         self.nodes.get(path).is_some_and(|node| node.in_flight > 0)
     }
 
-    /// Such a request was answered; `kind` is what the server has now registered, if anything.
+    /// Handles the reply to a request that sets a watch, and returns the new watcher.
+    ///
+    /// `kind` is the watch that the server registered, or `None` if the request failed.
     pub(crate) fn on_reply(&mut self, path: &str, kind: Option<WatchKind>) -> Option<Watcher> {
         let (shared_path, _) = self.nodes.get_key_value(path)?;
         let shared_path = Arc::clone(shared_path);
@@ -233,7 +251,7 @@ impl WatchRegistry {
         watcher
     }
 
-    /// A watcher gives up. Its event may have been faster.
+    /// Unregisters a watcher. Does nothing if it was one-shot and has already fired.
     pub(crate) fn drop_watcher(&mut self, watcher: &Watcher) {
         let Some(node) = self.nodes.get_mut(&watcher.path) else {
             return;
@@ -247,8 +265,10 @@ impl WatchRegistry {
         }
     }
 
-    /// What the server can forget at `path` now; each is said once. Nothing while a request on the wire may set it anew:
-    /// the removal would come after it.
+    /// Returns the watches to remove from the server for `path`, and marks them as removed.
+    ///
+    /// Returns nothing while an in-flight request may set a watch there, because the removal would
+    /// arrive later and cancel it.
     pub(crate) fn take_removal(&mut self, path: &str) -> Removal {
         let mut removal = Removal::default();
         let Some(node) = self.nodes.get_mut(path) else {
@@ -264,13 +284,14 @@ impl WatchRegistry {
                 let stale = std::mem::take(&mut node.stale).into_iter().zip(TABLES);
                 removal.types = stale.filter(|(stale, _)| *stale).map(|it| it.1).collect();
             } else {
-                // The types of persistent watches are known to servers since 3.9 only; this one to all.
+                // All servers support `ANY`, whereas the persistent types require 3.9.
                 removal.types = vec![WatcherType::ANY];
                 removal.restore_remaining = !is_empty;
                 node.stale = [false; 2];
             }
         } else {
-            // Before 3.9 the removal of a one-shot watch would take the persistent one with it: it is left to its event.
+            // Leave stale one-shot watches until they fire. Before 3.9, removing one would also
+            // remove the persistent watch.
             let types = unwanted.into_iter().zip(&TABLES[ONESHOT_TABLES..]);
             removal.types = types
                 .filter(|(is_stale, _)| *is_stale)
@@ -288,7 +309,7 @@ impl WatchRegistry {
         removal
     }
 
-    /// Who is told of an event that the server sent.
+    /// Routes an event from the server to its watchers and removes the one-shot watchers it fires.
     pub(crate) fn fire(
         &mut self,
         kind: EventType,
@@ -322,7 +343,7 @@ impl WatchRegistry {
                 }
                 !last
             });
-            // The server has dropped what fired.
+            // The server has removed the one-shot watches that fired.
             if kind != EventType::NODE_CHILDREN_CHANGED {
                 node.stale[0] = false;
             }
@@ -352,7 +373,9 @@ impl WatchRegistry {
         deliveries
     }
 
-    /// Tells of the list in which a child came or went, where the server may not: see the top of this file.
+    /// Synthesizes `NodeChildrenChanged` for the parent of a created or deleted node.
+    ///
+    /// Servers before 3.9 may omit that event on a recursively watched path. See the module docs.
     fn infer_children_changed(
         &mut self,
         state: KeeperState,
@@ -383,10 +406,10 @@ impl WatchRegistry {
         });
     }
 
-    /// The connection is gone, and with it everything the server remembered.
+    /// Resets all server-side state, since the server drops watches with their connection.
     pub(crate) fn on_connection_lost(&mut self) {
         self.recursive_count = 0;
-        // Everybody is told of a gap on the next one.
+        // All persistent watchers get a gap event on the next connection anyway.
         self.gap_paths.clear();
         self.nodes.retain(|_, node| {
             node.on_connection_lost();
@@ -395,10 +418,12 @@ impl WatchRegistry {
         });
     }
 
-    /// What must be set on a new connection, in requests of at most so many bytes; `true` stands for a batch with persistent
-    /// watches, which servers before 3.6 do not know.
+    /// Returns the requests, of at most `max_bytes` each, that restore all watches on a new
+    /// connection.
+    ///
+    /// The flag marks batches with persistent watches, which require ZooKeeper 3.6.
     pub(crate) fn restore_batches(&mut self, max_bytes: usize) -> Vec<(SetWatches2<'_>, bool)> {
-        // Who gave up while there was no connection leaves nothing at the server.
+        // Watchers dropped while disconnected need no removal on the server.
         self.on_connection_lost();
         let batches = self.build_batches(self.nodes.iter(), max_bytes);
         self.pending_restores = batches.len();
@@ -406,7 +431,7 @@ impl WatchRegistry {
         batches
     }
 
-    /// The same at one path, on the same connection.
+    /// Returns the requests that restore the watches on `path` on the current connection.
     pub(crate) fn restore_batches_at(
         &mut self,
         path: &str,
@@ -473,7 +498,7 @@ impl WatchRegistry {
         batches
     }
 
-    /// The item that tells persistent watchers that changes may have gone by.
+    /// Returns a gap event for every persistent watcher, to signal that it may have missed changes.
     pub(crate) fn gaps(&self) -> Vec<Delivery> {
         let mut deliveries = Vec::new();
         for (path, node) in &self.nodes {
@@ -484,7 +509,7 @@ impl WatchRegistry {
         deliveries
     }
 
-    /// The same for the persistent watchers of one path that are not recursive.
+    /// Returns a gap event for every non-recursive persistent watcher on `path`.
     fn gaps_at(&self, path: &str) -> Vec<Delivery> {
         let watchers = self.nodes.get(path).map(|node| &*node.watchers);
         let persistent = watchers.unwrap_or_default().iter();
@@ -494,7 +519,7 @@ impl WatchRegistry {
             .collect()
     }
 
-    /// The session is over: everybody is told, once, and forgotten.
+    /// Clears the registry and returns a final event for every watcher.
     pub(crate) fn end_session(&mut self, state: KeeperState) -> Vec<Delivery> {
         let mut deliveries = Vec::new();
         let empty = Self {

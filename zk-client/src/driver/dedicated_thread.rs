@@ -1,7 +1,9 @@
-//! A thread with a small runtime for the tasks of one session, so that they run while the threads of the user's runtime are blocked.
+//! A dedicated thread and runtime that keep a session running while the application's runtime is
+//! blocked.
 //!
-//! The thread ends with the session. And the session ends with the runtime on which the client was started, as it does without a
-//! thread of its own: a task there, the [`ShutdownGuard`], is dropped with that runtime, and waits until the server was told.
+//! The thread exits when the session ends. As without a dedicated thread, the session ends when the
+//! runtime that started the client shuts down. A task on that runtime holds a [`ShutdownGuard`],
+//! whose `Drop` waits for the close to be sent.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,15 +14,19 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// How long a runtime that ends waits for the thread. To tell the server takes a tenth of a second at most; a stream of the user's own
-/// may block for longer.
+/// How long a runtime that is shutting down waits for the thread.
+///
+/// Sending the close takes at most 100 ms, but a user-supplied stream may block for longer.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct DedicatedThread(Runtime);
 
 impl DedicatedThread {
+    /// Creates the runtime without starting the thread.
+    ///
     /// # Errors
-    /// When the system gives no descriptors for the runtime.
+    ///
+    /// Returns an error if the runtime cannot allocate its file descriptors.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self(Builder::new_current_thread().enable_all().build()?))
     }
@@ -29,25 +35,27 @@ impl DedicatedThread {
         self.0.handle()
     }
 
-    /// Runs the session's tasks until `session` is over, or the runtime ends on which this is called.
+    /// Spawns the thread and runs `session` until it completes or the calling runtime shuts down.
     ///
     /// # Errors
-    /// When the system gives no thread. Nothing runs then.
+    ///
+    /// Returns an error if the thread cannot be spawned, in which case `session` never runs.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    ///
+    /// Panics if called outside a tokio runtime.
     pub(crate) fn run(self, session: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
         let Self(runtime) = self;
         let (stop_sender, stop) = oneshot::channel::<Infallible>();
         let (done_sender, done) = oneshot::channel::<Infallible>();
         let (exit_sender, exited) = mpsc::channel::<Infallible>();
         let main_task = async move {
-            // Dropped when the session is over.
+            // Dropped when the session ends.
             let _done_sender = done_sender;
             tokio::select! {
                 biased;
                 () = session => {}
-                // The session says goodbye when it is dropped.
+                // Dropping the session future sends `closeSession`.
                 _ = stop => {}
             }
         };
@@ -55,13 +63,13 @@ impl DedicatedThread {
             .name("zk-client".to_owned())
             .spawn(move || {
                 runtime.block_on(main_task);
-                // The look-up of a name may take its time, and nobody wants the answer.
+                // Do not wait for a slow DNS lookup whose result is no longer needed.
                 runtime.shutdown_background();
                 drop(exit_sender);
             })?;
         let guard = ShutdownGuard(Some((stop_sender, exited)));
         tokio::spawn(async move {
-            // Nothing is sent: the other end goes with the session.
+            // Resolves when the sender is dropped at the end of the session.
             let _ = done.await;
             guard.disarm();
         });
@@ -69,11 +77,11 @@ impl DedicatedThread {
     }
 }
 
-/// Ends the session with the runtime on which it lives: the way to the thread, and the thread's end.
+/// A guard that stops the session and waits for its thread to exit when dropped.
 struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, mpsc::Receiver<Infallible>)>);
 
 impl ShutdownGuard {
-    /// The session is over: there is nothing left to end.
+    /// Consumes the guard without waiting, for a session that has already ended.
     fn disarm(mut self) {
         self.0 = None;
     }
@@ -85,7 +93,8 @@ impl Drop for ShutdownGuard {
             drop(stop_sender);
             if exited.recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
                 tracing::warn!(
-                    "a session of its own thread takes long to end; its runtime does not wait"
+                    "timed out waiting for the client's dedicated thread to exit; continuing \
+                     runtime shutdown"
                 );
             }
         }

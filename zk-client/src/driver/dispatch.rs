@@ -1,4 +1,4 @@
-//! Does what the core decided, in its order: answers, events, states, connections. No decision of its own.
+//! Execution of the core's outputs: replies, watch events, state changes and connection actions.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use super::mailbox::{RawReply, Registration};
 use super::{Connection, Driver};
 
 impl Driver {
-    /// Does what the core decided, in its order.
+    /// Executes all pending outputs of the core, in order.
     pub(super) fn dispatch(&mut self) {
         while let Some(output) = self.core.poll_output() {
             if !matches!(output, Output::Reply(..)) {
-                // Whoever sees what comes after an answer can see the answer.
+                // Deliver batched replies first, so that they are visible before any later output.
                 self.requests.send_replies(&mut self.replies);
             }
             match output {
@@ -27,8 +27,9 @@ impl Driver {
                 } => self.publisher.sinks.notify(watcher, event, last),
                 Output::State(state) => {
                     self.publisher.liveness.set_timeout(self.core.timeout_ms());
-                    // A state with a session finds its moments there; that a session is over stays known until the
-                    // state says so.
+                    // Publish a live session's deadlines before its state, so that observers of the
+                    // state see them. Clear an ended session's deadlines only after its state, so
+                    // that it never appears live again in between.
                     if state.session_id().is_some() {
                         self.publish_deadlines();
                     }
@@ -44,7 +45,7 @@ impl Driver {
                     self.received.clear();
                     let timeout = Duration::from_millis(timeout_ms);
                     let name = self.hosts[host].clone();
-                    tracing::debug!(host = %name, "connecting");
+                    tracing::debug!(host = %name, "connecting to server");
                     let connecting = self.connector.open(name, timeout, self.attempts);
                     self.attempts = self.attempts.wrapping_add(1);
                     self.connection = Connection::Connecting(connecting);

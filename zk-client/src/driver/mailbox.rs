@@ -1,7 +1,8 @@
-//! What does not wait in the lane of requests, and where events go.
+//! Control messages to the session task, and delivery of watch events.
 //!
-//! Giving up a watch in `Drop` and closing go beside the lane, at once; that queue holds at most one entry for each watch
-//! and each close.
+//! Control messages, such as unregistering a dropped watch or closing the client, bypass the
+//! request queue and never wait. Their channel is unbounded, but holds at most one entry per watch
+//! and per close.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -16,21 +17,22 @@ use zk_proto::{ErrorCode, SessionId, Xid, Zxid};
 use crate::core::{SessionEvent, WatchKind, Watcher, WatcherId};
 use crate::hosts::Host;
 
-/// What a task is told at once.
+/// A message to the session task that bypasses the request queue.
 #[derive(Debug)]
 pub(crate) enum Control {
     Unwatch(Watcher),
     /// The first `QuorumHeartbeat` was created.
     Holding,
-    /// The servers from now on.
+    /// Replaces the host list.
     UpdateHosts(Arc<[Host]>),
-    /// Dropped once the client is over.
+    /// Closes the client. The sender is dropped once the client has terminated.
     Close(oneshot::Sender<Infallible>),
-    /// Answered with what was tried to reach a server, by somebody who waited that many milliseconds.
+    /// Requests a summary of the connection attempts, for a caller that has waited this many
+    /// milliseconds.
     UnreachableReason(u64, oneshot::Sender<Arc<str>>),
 }
 
-/// An answer without an error: the code is OK, or NO_NODE for an exists with a watch.
+/// A successful reply. The code is OK, or `NoNode` for an `exists` that sets a watch.
 #[derive(Debug)]
 pub(crate) struct RawReply {
     pub(crate) zxid: Zxid,
@@ -38,20 +40,23 @@ pub(crate) struct RawReply {
     pub(crate) session: SessionId,
     pub(crate) body: Bytes,
     pub(crate) code: ErrorCode,
-    /// Rare, and large.
+    /// Boxed because it is large and rarely present.
     pub(crate) registration: Option<Box<Registration>>,
 }
 
-/// The driver's end of a watch.
+/// The sending side of a watch, held by the driver.
 #[derive(Debug)]
 pub(crate) enum EventSink {
     Once(oneshot::Sender<SessionEvent>),
-    /// The channel has no bound, so that a slow reader never blocks the session (fs C12); what is put there has, if the user says so.
+    /// The channel is unbounded so that a slow reader never blocks the session (fs C12). The
+    /// `Backlog` enforces the application's limit, if any.
     Stream(mpsc::UnboundedSender<SessionEvent>, Arc<Backlog>),
 }
 
-/// How many events wait for the reader of a stream. Where one more would be too many, a gap takes its place, and what comes before
-/// the reader has seen that gap is dropped: the reader looks at the nodes after it, and so at all that was not told.
+/// The count of, and limit on, a watch stream's unread events.
+///
+/// On overflow, a gap event is queued and further events are dropped until the reader receives it.
+/// The reader rereads the nodes after a gap, so it still observes the dropped changes.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     queued: AtomicUsize,
@@ -68,8 +73,10 @@ impl Backlog {
         }
     }
 
-    /// What to put there for this event, if anything. Events come from one task; the end of the session also from others, and
-    /// always has room.
+    /// Returns what to enqueue for `event`: the event itself, a gap, or nothing.
+    ///
+    /// Only the session task sends node events. The end-of-session event may come from other
+    /// threads and is always admitted.
     fn admit(&self, event: SessionEvent, path: &Arc<str>) -> Option<SessionEvent> {
         let is_end = event.kind == EventType::NONE && event.state != KeeperState::SYNC_CONNECTED;
         let is_full = self.queued.load(Ordering::Acquire) >= self.capacity.load(Ordering::Relaxed);
@@ -79,7 +86,7 @@ impl Backlog {
             return None;
         } else if is_full {
             self.overflowed.store(true, Ordering::Release);
-            tracing::debug!(%path, "a watch is not read fast enough: its events are dropped");
+            tracing::debug!(%path, "watch stream is full; dropping events and reporting a gap");
             SessionEvent {
                 kind: EventType::NONE,
                 state: KeeperState::SYNC_CONNECTED,
@@ -103,7 +110,7 @@ impl Backlog {
 
 impl EventSink {
     fn send(self, event: SessionEvent, path: &Arc<str>) {
-        // A receiver that is gone wants to know no more.
+        // Send errors only mean that the receiver was dropped.
         match self {
             Self::Once(sink) => drop(sink.send(event)),
             Self::Stream(sink, backlog) => {
@@ -115,13 +122,16 @@ impl EventSink {
     }
 }
 
-/// Where the events of each watch go. Events come from the session's task, and its end also from whoever speaks in its place.
+/// The event senders of all registered watches.
+///
+/// The session task sends the events. Session expiry may also be reported on its behalf while it is
+/// stalled.
 #[derive(Debug, Default)]
 pub(crate) struct EventSinks(Mutex<HashMap<WatcherId, (Arc<str>, EventSink)>>);
 
 impl EventSinks {
     fn lock(&self) -> MutexGuard<'_, HashMap<WatcherId, (Arc<str>, EventSink)>> {
-        // Each change is one call.
+        // Poisoning is harmless, because every update is a single map operation.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -135,7 +145,9 @@ impl EventSinks {
         drop(removed);
     }
 
-    /// Tells one watch, for the last time if so. A receiver that is gone has its `Unwatch` on the way.
+    /// Delivers an event to a watcher, and removes the watcher if `last` is set.
+    ///
+    /// If the receiver was dropped, its pending `Unwatch` message cleans up the entry.
     pub(crate) fn notify(&self, watcher: WatcherId, event: SessionEvent, last: bool) {
         let sink = if last {
             self.lock().remove(&watcher)
@@ -149,13 +161,13 @@ impl EventSinks {
                 _ => None,
             }
         };
-        // Nobody is woken under the lock.
+        // Send outside the lock, since sending runs the receiver's waker.
         if let Some((path, sink)) = sink {
             sink.send(event, &path);
         }
     }
 
-    /// Tells every watch that its session is over.
+    /// Delivers a session expiry event to every watcher and removes them all.
     pub(crate) fn expire_all(&self) {
         let mut all = Vec::from_iter(std::mem::take(&mut *self.lock()));
         // In registration order, so that simulations are reproducible.
@@ -178,7 +190,7 @@ enum EventSource {
     Stream(mpsc::UnboundedReceiver<SessionEvent>, Arc<Backlog>),
 }
 
-/// The user's end of a watch. Dropped, it unregisters.
+/// The receiving side of a watch, held by the application. Unregisters the watch on drop.
 #[derive(Debug)]
 pub(crate) struct Registration {
     source: EventSource,
@@ -211,14 +223,14 @@ impl Registration {
         (registration, sink)
     }
 
-    /// Lets so many events wait, and no more.
+    /// Limits the number of unread events in a stream. The minimum is 1.
     pub(crate) fn set_capacity(&self, capacity: usize) {
         if let EventSource::Stream(_, backlog) = &self.source {
             backlog.capacity.store(capacity.max(1), Ordering::Relaxed);
         }
     }
 
-    /// The next event; `None` when there will be none.
+    /// Polls for the next event. Returns `None` once the watch has ended.
     pub(crate) fn poll_event(
         &mut self,
         cx: &mut std::task::Context<'_>,
@@ -233,7 +245,7 @@ impl Registration {
                 };
                 let event = std::task::ready!(std::pin::Pin::new(source).poll(cx));
                 *slot = None;
-                // It has fired: nothing is left to unregister.
+                // A one-shot watch that has fired does not need to be unregistered.
                 self.watcher = None;
                 std::task::Poll::Ready(event.ok())
             }
@@ -244,7 +256,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         if let Some(watcher) = self.watcher.take() {
-            // A task that has ended has no watches.
+            // If the task has exited, there is nothing to unregister.
             let _ = self.control.send(Control::Unwatch(watcher));
         }
     }

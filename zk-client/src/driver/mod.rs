@@ -1,10 +1,12 @@
-//! The one task of a session: lane, transport, timer, and the core between them. No rule of the protocol is here.
+//! The session task, which connects the core to the request queue, the transport and a timer.
 //!
-//! Each turn takes what is ready (bytes, a batch of requests, a deadline), gives it to the core, does what the core says,
-//! and writes what it left to send in one go. Reading goes on while writing waits: neither side can block the other.
+//! All protocol logic lives in the core. Each turn of the loop feeds it whatever is ready (received
+//! bytes, a batch of requests, a deadline), dispatches its outputs, and writes its outgoing bytes
+//! in one batch. Reading continues while a write is pending, so the client and the server cannot
+//! deadlock on full buffers.
 //!
-//! A runtime that ends drops the task where it is. What can still be done then, without waiting, is done in `Drop`: the
-//! session is closed at the server, and everybody who asks is told that the client is.
+//! Runtime shutdown drops the task at any await point. `Drop` then makes a best-effort attempt to
+//! close the session on the server, and fails all requests with a closed error.
 
 pub(crate) mod dedicated_thread;
 mod dispatch;
@@ -38,12 +40,12 @@ use request_queue::{Command, ReplySlot, Request, RequestReceiver};
 use shutdown::{FinalWrite, GuardRegistry};
 use transport::{Connector, Stream};
 
-/// Room for each read, and how much one turn reads at most before it answers.
+/// The buffer space to reserve for reads, and the read limit per turn.
 const READ_CHUNK_BYTES: usize = 32 * 1024;
 const MAX_READ_BYTES_PER_TURN: usize = 512 * 1024;
-/// How many turns with work may go by before what they left to send is written, in a busy session.
+/// How many turns a busy session may defer its write in order to batch more requests.
 const MAX_UNWRITTEN_TURNS: u32 = 4;
-/// From so many requests in flight on, more are expected at any moment.
+/// The number of in-flight requests at which a session counts as busy and starts batching writes.
 const BUSY_IN_FLIGHT_THRESHOLD: usize = 16;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -61,29 +63,29 @@ pub(crate) struct Driver {
     origin: Instant,
     connection: Connection,
     probe: Option<BoxFuture<(usize, bool)>>,
-    /// Attempts so far; successive ones begin with different addresses of a name.
+    /// The number of connection attempts so far, used to rotate through a host name's addresses.
     attempts: usize,
     requests: RequestReceiver,
-    /// Handles are there, and nobody has closed the client.
+    /// Cleared once the last handle is dropped or the client is closed.
     accepting_requests: bool,
     control: mpsc::UnboundedReceiver<Control>,
-    /// For the registrations that are handed out.
+    /// Cloned into each watch registration.
     control_sender: mpsc::UnboundedSender<Control>,
-    /// This turn's, in their order.
+    /// The replies collected in this turn, in order.
     replies: Vec<(ReplySlot, Result<RawReply, Error>)>,
     received: BytesMut,
-    /// The connection has taken bytes since it was last flushed.
+    /// Whether bytes were written since the last flush.
     unflushed: bool,
-    /// Dropped once all is over: that is what they wait for.
+    /// Dropped on termination, which wakes the callers waiting for the close.
     close_waiters: Vec<oneshot::Sender<Infallible>>,
     publisher: Arc<Publisher>,
     guards: Arc<GuardRegistry>,
     unwritten_turns: u32,
-    /// The runtime is gone: no connection can be opened any more.
+    /// Set when the runtime shuts down, after which no connection can be opened.
     shutting_down: bool,
 }
 
-/// The ends that the task holds.
+/// The channel ends and shared state owned by the session task.
 pub(crate) struct DriverChannels {
     pub(crate) requests: RequestReceiver,
     pub(crate) control: mpsc::UnboundedReceiver<Control>,
@@ -93,7 +95,7 @@ pub(crate) struct DriverChannels {
 }
 
 impl Driver {
-    /// `core` counts milliseconds from `origin`.
+    /// Creates a driver for `core`, whose times are in milliseconds since `origin`.
     pub(crate) fn new(
         core: SessionCore<ReplySlot>,
         hosts: Arc<[Host]>,
@@ -124,7 +126,7 @@ impl Driver {
         }
     }
 
-    /// Runs until the session is over for good: closed, refused, or let go by its last handle.
+    /// Runs the session until the core terminates, for example on close or an auth failure.
     pub(crate) async fn run(mut self) {
         let mut timer = pin!(tokio::time::sleep_until(self.origin));
         self.handle(Input::Tick);
@@ -132,11 +134,11 @@ impl Driver {
             self.set_timer(timer.as_mut());
             std::future::poll_fn(|cx| self.poll_turn(cx, timer.as_mut())).await;
             if self.unwritten_turns > 0 {
-                // Others are about to submit: let them, and write once for all.
+                // Yield so that other tasks can add their requests to the same write.
                 tokio::task::yield_now().await;
             }
         }
-        // What came in too late is answered, not dropped.
+        // Complete late requests with an error instead of dropping them.
         self.close_and_drain_requests();
     }
 
@@ -150,8 +152,10 @@ impl Driver {
         }
     }
 
-    /// What a task can do that is dropped where it is: says goodbye, if the connection takes it at once, behind all that
-    /// was submitted; and tells everybody.
+    /// Closes the session when the task is dropped before it has terminated.
+    ///
+    /// Writes `closeSession` after all submitted requests, provided the connection accepts the
+    /// bytes without blocking, and then fails all pending requests.
     fn shut_down(&mut self) {
         self.shutting_down = true;
         self.publisher.liveness.set_runtime_shut_down();
@@ -160,13 +164,17 @@ impl Driver {
         self.handle(Input::HandlesDropped);
         if let Connection::Open(stream) = std::mem::replace(&mut self.connection, Connection::None)
         {
-            // One of them is the goodbye itself.
+            // One outstanding request is the `closeSession` itself.
             let replies_outstanding = self.core.has_multiple_outstanding();
             let bytes = std::mem::take(self.core.outgoing());
             match FinalWrite::new(stream, bytes, replies_outstanding) {
                 Ok(final_write) => self.guards.send_when_unguarded(final_write),
                 Err(error) => {
-                    tracing::warn!(%error, "the runtime is gone with the connection: the session ends by its timeout");
+                    tracing::warn!(
+                        %error,
+                        "failed to close the session during runtime shutdown; it will expire after \
+                         its timeout"
+                    );
                 }
             }
         }
@@ -184,7 +192,7 @@ impl Driver {
         self.dispatch();
     }
 
-    /// Takes everything that is ready; pending if nothing more can be.
+    /// Processes everything that is ready. Returns `Pending` if no further progress is possible.
     fn poll_turn(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
         self.requests.record_turn();
         let mut progressed = self.update_holding();
@@ -194,15 +202,16 @@ impl Driver {
         }
         progressed |= self.poll_control(cx);
         progressed |= self.poll_requests(cx);
-        // Otherwise requests may wait that were not looked at.
+        // If the core is at capacity, more requests may still be queued.
         let drained_requests = self.core.has_capacity();
         progressed |= self.poll_connect(cx);
         let read = self.poll_read(cx);
         progressed |= read > 0;
         progressed |= self.poll_probe(cx);
-        // Before anything is written: what is sent may end the session.
+        // Publish before writing, since the outgoing bytes may close the session.
         self.publish_deadlines();
-        // In a busy session more may be ready already, and goes out with the same write. A lone request does not wait for that.
+        // A busy session defers the write to batch more requests. A lone request is sent
+        // immediately.
         if progressed
             && self.core.in_flight() >= BUSY_IN_FLIGHT_THRESHOLD
             && self.unwritten_turns < MAX_UNWRITTEN_TURNS
@@ -212,7 +221,7 @@ impl Driver {
             self.unwritten_turns = 0;
             let had_capacity = self.core.has_capacity();
             progressed |= self.poll_write(cx);
-            // What was written may have made room for requests that wait.
+            // Writing may have freed capacity for queued requests.
             progressed |= !had_capacity && self.core.has_capacity();
             if progressed
                 && drained_requests
@@ -229,8 +238,9 @@ impl Driver {
         }
     }
 
-    /// Whether the work of a turn that polled everything left nothing to poll anew: then another turn would find nothing. That
-    /// is so after most requests and answers.
+    /// Returns whether another turn would find no work, given that this turn polled every source.
+    ///
+    /// This saves a redundant turn after most requests and replies.
     fn is_idle(&self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> bool {
         if self.core.is_terminated()
             || self.probe.is_some()
@@ -242,7 +252,7 @@ impl Driver {
         timer.poll(cx).is_pending()
     }
 
-    /// Starts or stops the core's quorum heartbeat. Returns true if that was a change.
+    /// Starts or stops the core's quorum heartbeat. Returns whether the setting changed.
     fn update_holding(&mut self) -> bool {
         let holding = self.publisher.liveness.is_holding();
         let changed = holding != self.core.is_holding();
@@ -264,7 +274,7 @@ impl Driver {
                 Control::Holding => drop(self.update_holding()),
                 Control::UpdateHosts(hosts) => {
                     let now = self.now();
-                    // What the clock asks for now names hosts by their numbers in the old list.
+                    // Dispatch due outputs first, since their indices refer to the old host list.
                     self.core.handle(now, Input::Tick);
                     self.dispatch();
                     self.probe = None;
@@ -275,12 +285,12 @@ impl Driver {
                 }
                 Control::Close(waiter) => {
                     self.close_waiters.push(waiter);
-                    // What was submitted before the close goes before it.
+                    // Requests submitted before the close are sent before it.
                     self.close_and_drain_requests();
                     self.handle(Input::Close);
                 }
                 Control::UnreachableReason(waited_ms, sender) => {
-                    // An asker that went away needs no answer.
+                    // The caller may have stopped waiting.
                     let _ = sender.send(self.core.unreachable_reason(waited_ms));
                 }
             }
@@ -296,7 +306,8 @@ impl Driver {
             };
             progressed = true;
             let now = self.now();
-            // What the clock says comes first, so that a loss is counted before these are looked at.
+            // Check deadlines first, so that any loss is recorded before these requests are checked
+            // against the loss count.
             self.core.handle(now, Input::Tick);
             self.dispatch();
             if more {
@@ -307,7 +318,7 @@ impl Driver {
                     submit(&mut self.core, liveness, now, command, slot, bytes, replies);
                 }
             } else {
-                // The last handle is gone, or the client is being closed.
+                // The last handle was dropped, or the client is closing.
                 self.accepting_requests = false;
                 self.core.handle(now, Input::HandlesDropped);
             }
@@ -316,7 +327,7 @@ impl Driver {
         progressed
     }
 
-    /// Lets nothing more in and takes what is there.
+    /// Closes the request queue and submits its remaining requests to the core.
     fn close_and_drain_requests(&mut self) {
         self.requests.close();
         let now = self.now();
@@ -350,13 +361,16 @@ impl Driver {
         true
     }
 
-    /// Returns how much was read. From [`MAX_READ_BYTES_PER_TURN`] on there may be more.
+    /// Reads from the connection and returns the number of bytes read, counting a disconnect as
+    /// one.
+    ///
+    /// More data may be ready if the result is at least [`MAX_READ_BYTES_PER_TURN`].
     fn poll_read(&mut self, cx: &mut Context<'_>) -> usize {
         let mut total = 0;
         while total < MAX_READ_BYTES_PER_TURN
             && let Connection::Open(transport) = &mut self.connection
         {
-            // Room grows with what has come, not with what was announced.
+            // Grow the buffer based on the bytes received, never on a length prefix.
             if self.received.capacity() - self.received.len() < READ_CHUNK_BYTES / 4 {
                 self.received
                     .reserve(READ_CHUNK_BYTES.max(self.received.len()));
@@ -369,7 +383,8 @@ impl Driver {
                     let now = self.now();
                     self.core.handle(now, Input::Received(&mut self.received));
                     if self.core.session_expiry().is_some() {
-                        // Whoever gets an answer finds what it shows of the session.
+                        // Publish first, so that a caller sees the deadlines that its reply
+                        // extended.
                         self.publish_deadlines();
                     }
                     self.dispatch();
@@ -384,7 +399,10 @@ impl Driver {
         total
     }
 
-    /// True if the connection broke: what comes next must be polled, and the timer set, before the task may rest.
+    /// Writes and flushes the core's outgoing bytes.
+    ///
+    /// Returns `true` if the connection broke. The task then needs another turn to poll the next
+    /// connection attempt and reset the timer.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> bool {
         while let Connection::Open(transport) = &mut self.connection {
             let out = self.core.outgoing();
@@ -392,7 +410,7 @@ impl Driver {
                 return false;
             }
             let written = if out.is_empty() {
-                // Streams that encrypt, or write in blocks, may still hold what they took.
+                // TLS and other buffered streams may still hold written bytes.
                 let flushed = pin!(transport.flush()).poll(cx);
                 if matches!(flushed, Poll::Ready(Ok(()))) {
                     self.unflushed = false;
@@ -427,7 +445,7 @@ impl Driver {
         true
     }
 
-    /// Until when the session can be relied on, as far as the core knows now.
+    /// Publishes the core's current session deadlines to the client handles.
     fn publish_deadlines(&mut self) {
         let stall_ms = self.core.stall_ms();
         self.publisher.liveness.set_stall(stall_ms);
@@ -437,7 +455,7 @@ impl Driver {
             deadline_ms(self.core.session_expiry()),
         );
         if declared_expired {
-            // The task did not run in time; what others were told in its place counts.
+            // The session was reported as expired while the task was stalled, and that is final.
             self.core.handle(self.now(), Input::DeclaredExpired);
         }
     }
@@ -448,16 +466,17 @@ impl Drop for Driver {
         if self.core.is_terminated() {
             return;
         }
-        // Wakers and streams of the user's own may not bear to be used here, and a panic while another one ends the runtime
-        // would end the process.
+        // User-supplied wakers and streams may panic here, which would abort the process if the
+        // runtime is being dropped during another panic.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.shut_down()));
         if result.is_err() {
-            tracing::error!("a session could not be closed: it ends by its timeout");
+            tracing::error!("panicked while closing the session; it will expire after its timeout");
         }
     }
 }
 
-/// Gives a command to the core, which says what becomes of a request that others were lost before.
+/// Submits a command to the core, or fails it if it must not be sent after earlier requests were
+/// lost.
 fn submit(
     core: &mut SessionCore<ReplySlot>,
     liveness: &Liveness,
@@ -496,11 +515,11 @@ fn submit(
     core.handle(now, input);
 }
 
-/// How a transport ended.
+/// Converts an EOF or I/O error into the matching core input.
 fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot> {
     match result {
         Ok(_) => Input::Disconnected("the server closed the connection".to_owned()),
-        // TLS has words for a refusal; TCP has none.
+        // TLS reports an explicit rejection, whereas plain TCP cannot.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
             Input::Refused(error.to_string())
         }
@@ -508,7 +527,7 @@ fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot>
     }
 }
 
-/// A moment of the core as the number it is shared by; `u64::MAX` for none.
+/// Converts a deadline to the milliseconds stored in `Liveness`, using `u64::MAX` for none.
 fn deadline_ms(at: Option<Time>) -> u64 {
     at.map_or(u64::MAX, |at| at.0)
 }

@@ -1,5 +1,7 @@
-//! What the handles of a client read of its session. Written by the session's task; and by the
-//! [timekeeper](super::watchdog), which says that a session is over while its task does not run.
+//! Session state shared with the client handles.
+//!
+//! The session task normally publishes it. The [watchdog](super::watchdog) publishes session expiry
+//! while that task is stalled.
 
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Shows a state, and tells of it if it is news. `reason` is for the loss of a session.
+    /// Publishes `state`, and notifies subscribers if it changed. `reason` is only used for `Lost`.
     pub(crate) fn publish(
         &self,
         state: SessionState,
@@ -37,17 +39,22 @@ impl Publisher {
         });
     }
 
-    /// Says that the session is over, if the clock does and its task has not. The task then ends it, whatever it has heard
-    /// meanwhile: what was said stays true.
+    /// Publishes session expiry if the deadline has passed and the session task has not done so.
+    ///
+    /// This is final. When the task resumes, it ends the session even if it has since received a
+    /// reply.
     pub(crate) fn publish_expiry_if_due(&self) {
         let state = self.states.borrow().latest();
         if let Some(session) = state.session_id()
             && self.liveness.declare_expired()
         {
-            tracing::debug!(%session, "the session is over by the clock");
+            tracing::debug!(
+                session_id = %session,
+                "session expiry deadline passed; reporting the session as lost"
+            );
             let reason = match self.liveness.stall_ms() {
                 Some(ms) => stall_reason(ms).into(),
-                None => "no server was heard for too long".into(),
+                None => "no server responded within the session timeout".into(),
             };
             self.publish(SessionState::Lost { session }, None, Some(reason));
             self.sinks.expire_all();

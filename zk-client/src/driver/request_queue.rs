@@ -1,13 +1,16 @@
-//! The way of requests into a session's task, and of their answers back.
+//! The queue that carries requests to the session task and replies back to callers.
 //!
-//! Callers write their requests, already encoded, behind each other into one buffer; the task takes all of them at once
-//! and puts a turn's answers back at once. One lock, held for a few copies and never while anybody is woken or anything is
-//! dropped, instead of a message, a body and a reply slot on the heap for each request.
+//! Callers append their encoded requests to one shared buffer. The task takes all of them at once
+//! and returns each turn's replies in one batch. This avoids allocating a message, a body and a
+//! reply slot per request. The single lock is held only for a few copies, never while waking a task
+//! or dropping a reply.
 //!
-//! The number of requests that wait here is bounded by permits: a full lane makes callers wait, in their order, which is
-//! the back-pressure. A caller that went away (a dropped future) leaves its place abandoned: a request that is not sent
-//! yet will not be, one that is sent keeps its place, and its answer is thrown away; a watch that came with the answer is
-//! given up by the drop of its registration.
+//! A semaphore bounds the queue and provides backpressure: when it is full, callers wait in FIFO
+//! order.
+//!
+//! Dropping a request's future marks its slot as abandoned. An unsent request is then skipped. A
+//! sent request keeps its slot until the reply arrives and is discarded, which also unregisters any
+//! watch that the request set.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,25 +31,25 @@ use super::mailbox::RawReply;
 
 type ReplyResult = Result<RawReply, Error>;
 
-/// What the task gives back of the buffer's room after large requests.
+/// The largest buffer that is reused. Larger ones are freed after each batch.
 const MAX_RETAINED_BUFFER_BYTES: usize = 256 * 1024;
 
-/// What is known of a request beside its body.
+/// The metadata of a request, excluding its body.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) op: OpCode,
-    /// With the path to watch.
+    /// The kind of watch to set, and its path.
     pub(crate) watch: Option<(WatchKind, String)>,
-    /// [`loss_count`](crate::liveness::Liveness::loss_count) as they were when the request was first polled.
+    /// The [`loss_count`](crate::liveness::Liveness::loss_count) when the request was first polled.
     pub(crate) loss_count: u64,
-    /// The only session in which it may be sent; any if none is given.
+    /// If set, the request may only be sent in this session.
     pub(crate) pinned_session: Option<SessionId>,
 }
 
-/// What a caller asks for.
+/// An entry in the request queue.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A request, and where its body is in the lane's buffer.
+    /// A request and the range of its body in the shared buffer.
     Submit(Request, Range<usize>),
     AddAuth {
         scheme: String,
@@ -54,17 +57,18 @@ pub(crate) enum Command {
     },
 }
 
-/// One caller's place: who waits for what.
+/// The state of one caller's reply slot.
 #[derive(Debug)]
 enum SlotState {
     Free,
     Waiting(Waker),
     Replied(ReplyResult),
-    /// The task let go of it without an answer: it was shut down.
+    /// The task shut down without replying.
     Dropped,
-    /// The task has it and does not run. The caller is told why it need not wait; the place stays the task's.
+    /// The task stalled after dequeuing the request. The caller fails with this reason, but the
+    /// task still owns the slot.
     TimedOut(Arc<str>),
-    /// The caller went away.
+    /// The caller stopped waiting.
     Abandoned,
 }
 
@@ -72,14 +76,14 @@ enum SlotState {
 struct Inner {
     commands: VecDeque<(u32, Command)>,
     bytes: BytesMut,
-    /// As many as were ever asked for at once: what waits here, on the wire, and between.
+    /// Grows to the peak number of concurrent requests, whether queued or in flight.
     slots: Vec<SlotState>,
     free: Vec<u32>,
-    /// The task, if it waits for requests.
+    /// The session task's waker, while it is waiting for requests.
     task: Option<Waker>,
-    /// The last handle is gone.
+    /// Whether the last client handle was dropped.
     sender_dropped: bool,
-    /// Nothing more is taken.
+    /// Whether the queue rejects new commands.
     closed: bool,
 }
 
@@ -91,7 +95,7 @@ impl Inner {
             return slot_id;
         }
         self.slots.push(state);
-        u32::try_from(self.slots.len() - 1).expect("the lane's bound is far below 2^32")
+        u32::try_from(self.slots.len() - 1).expect("the number of slots is bounded far below 2^32")
     }
 
     fn release(&mut self, slot_id: u32) -> SlotState {
@@ -101,36 +105,36 @@ impl Inner {
 }
 
 fn index(slot_id: u32) -> usize {
-    usize::try_from(slot_id).expect("usize has 32 bits or more")
+    usize::try_from(slot_id).expect("usize is at least 32 bits wide")
 }
 
 #[derive(Debug)]
 struct RequestQueue {
     inner: Mutex<Inner>,
-    /// Free places in the queue.
+    /// One permit per free queue entry.
     permits: Semaphore,
-    /// Places that callers abandoned, so that nobody locks to look for one where there is none.
+    /// The number of abandoned slots. Lets `is_abandoned` skip the lock when there are none.
     abandoned: AtomicUsize,
-    /// How many turns the task has taken.
+    /// The number of loop turns that the task has run.
     turns: AtomicU64,
-    /// The turn that must come because the task was woken.
+    /// The value that `turns` must reach after the task was last woken.
     expected_turn: AtomicU64,
 }
 
 impl RequestQueue {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Whatever panicked under the lock left no command: a queue entry is the last thing that is made.
+        // Poisoning is harmless. A command is enqueued last, so a panic leaves no partial entry.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that the task is being woken.
+    /// Records that the task is being woken, so that the watchdog can detect a stall.
     fn expect_turn(&self) {
         let next = self.turns.load(Ordering::Acquire).wrapping_add(1);
         self.expected_turn.store(next, Ordering::Release);
     }
 }
 
-/// A lane for `capacity` waiting requests.
+/// Creates a queue that holds up to `capacity` requests.
 pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceiver) {
     let queue = Arc::new(RequestQueue {
         inner: Mutex::default(),
@@ -149,24 +153,24 @@ pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceive
     (RequestSender(queue), receiver)
 }
 
-/// The callers' end; dropped, the task is told that nobody holds the client.
+/// The callers' side of the queue. Dropping it notifies the task that no client handle remains.
 #[derive(Debug)]
 pub(crate) struct RequestSender(Arc<RequestQueue>);
 
-/// Why a command was not taken.
+/// The error returned by [`RequestSender::try_reserve`].
 #[derive(Debug, PartialEq)]
 pub(crate) enum TryReserveError {
-    /// Wait for [`RequestSender::reserve`].
+    /// The queue is full. Use [`RequestSender::reserve`] to wait for capacity.
     Full,
-    /// Nothing is taken any more.
+    /// The queue is closed.
     Closed,
 }
 
-/// Room for one command.
+/// A permit to enqueue one command.
 pub(crate) type Permit<'a> = tokio::sync::SemaphorePermit<'a>;
 
 impl RequestSender {
-    /// Room for one command, if there is some and nobody waits for it.
+    /// Reserves capacity for one command without waiting. Never overtakes waiting callers.
     pub(crate) fn try_reserve(&self) -> Result<Permit<'_>, TryReserveError> {
         self.0.permits.try_acquire().map_err(|error| match error {
             tokio::sync::TryAcquireError::NoPermits => TryReserveError::Full,
@@ -174,12 +178,14 @@ impl RequestSender {
         })
     }
 
-    /// Room for one command, in the order of first polls; `None` once nothing is taken any more.
+    /// Waits for capacity for one command, in order of first poll. Returns `None` if the queue is
+    /// closed.
     pub(crate) async fn reserve(&self) -> Option<Permit<'_>> {
         self.0.permits.acquire().await.ok()
     }
 
-    /// Puts a request at the end; `waker` is told of its answer. `None` if nothing is taken any more.
+    /// Enqueues a request and registers `waker` for its reply. Returns `None` if the queue is
+    /// closed.
     pub(crate) fn submit(
         &self,
         permit: Permit<'_>,
@@ -194,7 +200,8 @@ impl RequestSender {
         })
     }
 
-    /// Puts credentials at the end, alike.
+    /// Enqueues credentials and registers `waker` for the reply. Returns `None` if the queue is
+    /// closed.
     pub(crate) fn add_auth(
         &self,
         permit: Permit<'_>,
@@ -205,12 +212,13 @@ impl RequestSender {
         self.push(permit, waker, |_| Command::AddAuth { scheme, auth })
     }
 
-    /// Notes that the task is woken by other means, and that somebody waits for it.
+    /// Records that the task was woken through another channel, so that the watchdog can detect a
+    /// stall.
     pub(crate) fn expect_turn(&self) {
         self.0.expect_turn();
     }
 
-    /// The lane as somebody sees it who only looks on.
+    /// Returns a weak handle to the queue for the watchdog.
     pub(crate) fn monitor(&self) -> QueueMonitor {
         QueueMonitor(Arc::downgrade(&self.0))
     }
@@ -226,7 +234,7 @@ impl RequestSender {
             return None;
         }
         let command = command(&mut inner.bytes);
-        // Comes back when the task has taken the command.
+        // The permit is returned when the task dequeues the command.
         permit.forget();
         let slot_id = inner.allocate_slot(waker);
         inner.commands.push_back((slot_id, command));
@@ -255,16 +263,16 @@ impl Drop for RequestSender {
     }
 }
 
-/// A caller's claim to one answer. Dropped, it abandons the place.
+/// A caller's handle to one reply. Dropping it abandons the slot.
 #[derive(Debug)]
 pub(crate) struct PendingReply<'a> {
     queue: &'a RequestQueue,
-    /// `None` once the answer was taken.
+    /// `None` once the reply has been taken.
     slot_id: Option<u32>,
 }
 
 impl PendingReply<'_> {
-    /// The answer; `None` if the task ended without one.
+    /// Polls for the reply. Returns `None` if the task exited without replying.
     pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Option<ReplyResult>> {
         let Some(slot_id) = self.slot_id else {
             return Poll::Ready(None);
@@ -279,7 +287,7 @@ impl PendingReply<'_> {
             let kind = ErrorKind::Unreachable(Arc::clone(reason));
             self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
             inner.slots[index(slot_id)] = SlotState::Abandoned;
-            // The caller knows what it asked for.
+            // The caller fills in the operation and path.
             let error = Error::new(OpCode::ERROR, None, kind, Outcome::Unknown);
             return Poll::Ready(Some(Err(error)));
         }
@@ -301,16 +309,16 @@ impl Drop for PendingReply<'_> {
         } else {
             inner.release(slot_id)
         };
-        // An answer may hold a watch, whose drop does more than to free memory.
+        // Drop the reply outside the lock. It may hold a watch, whose `Drop` wakes the task.
         drop(inner);
         drop(previous);
     }
 }
 
-/// Where one answer goes. Dropped without one, the caller learns that there will be none.
+/// The task's handle for sending one reply. Dropping it wakes the caller without a reply.
 #[derive(Debug)]
 pub(crate) struct ReplySlot {
-    /// `None` once it was answered.
+    /// `None` once the reply has been sent.
     queue: Option<Arc<RequestQueue>>,
     slot_id: u32,
 }
@@ -348,19 +356,23 @@ fn drop_slot(queue: &RequestQueue, slot_id: u32) {
     }
 }
 
-/// For whoever looks after tasks that do not run.
+/// A weak handle that the watchdog uses to detect a stalled task and fail its callers.
 #[derive(Debug)]
 pub(crate) struct QueueMonitor(Weak<RequestQueue>);
 
 impl QueueMonitor {
-    /// Whether the task was woken and has not run since; `None` once the lane is gone.
+    /// Returns whether the task was woken and has not run since, or `None` if the queue was
+    /// dropped.
     pub(crate) fn is_overdue(&self) -> Option<bool> {
         let queue = self.0.upgrade()?;
         let expected_turn = queue.expected_turn.load(Ordering::Acquire);
         Some(expected_turn > queue.turns.load(Ordering::Acquire))
     }
 
-    /// Ends the wait of all callers. What the task has not taken is taken back; of the rest nobody knows.
+    /// Fails all waiting callers with `reason`.
+    ///
+    /// Requests that are still queued are removed and fail with `Outcome::NotDone`. Requests that
+    /// the task has dequeued fail with `Outcome::Unknown`.
     pub(crate) fn fail_waiters(&self, reason: &Arc<str>) {
         let Some(queue) = self.0.upgrade() else {
             return;
@@ -396,29 +408,30 @@ impl QueueMonitor {
     }
 }
 
-/// The task's end.
+/// The session task's side of the queue.
 #[derive(Debug)]
 pub(crate) struct RequestReceiver {
     queue: Arc<RequestQueue>,
-    /// Taken from the lane and not yet handed out; their bytes are in `bytes`.
+    /// Commands fetched from the queue but not yet returned. Their bodies are in `bytes`.
     taken: VecDeque<(u32, Command)>,
     bytes: BytesMut,
-    /// Empty between two batches of answers.
+    /// Scratch space for `send_replies`, empty between calls.
     wakers: Vec<Waker>,
     discarded: Vec<ReplyResult>,
 }
 
 impl RequestReceiver {
-    /// The task runs.
+    /// Records that the task is running.
     pub(crate) fn record_turn(&self) {
-        // Nobody else writes it.
+        // Only the task writes this counter, so a separate load and store cannot race.
         let turns = self.queue.turns.load(Ordering::Relaxed);
         self.queue
             .turns
             .store(turns.wrapping_add(1), Ordering::Release);
     }
 
-    /// Ready with true when there are commands for [`next`](Self::next), with false when there will be none any more.
+    /// Polls for commands. Returns `true` if [`next`](Self::next) has one, or `false` if no more
+    /// will arrive.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if !self.taken.is_empty() {
             return Poll::Ready(true);
@@ -432,7 +445,9 @@ impl RequestReceiver {
         })
     }
 
-    /// Takes all that waits, and leaves the emptied room of the last time; ready with true unless nothing waits.
+    /// Takes all queued commands by swapping buffers with the queue.
+    ///
+    /// Returns `Ready(true)`, or the result of `on_empty` if the queue is empty.
     fn fetch(&mut self, on_empty: impl FnOnce(&mut Inner) -> Poll<bool>) -> Poll<bool> {
         self.bytes.clear();
         if self.bytes.capacity() > MAX_RETAINED_BUFFER_BYTES {
@@ -449,7 +464,7 @@ impl RequestReceiver {
         Poll::Ready(true)
     }
 
-    /// The next command that was taken, where its answer goes, and the bytes that its body is a part of.
+    /// Returns the next fetched command, its reply slot, and the buffer that contains its body.
     pub(crate) fn next(&mut self) -> Option<(Command, ReplySlot, &[u8])> {
         let (slot_id, command) = self.taken.pop_front()?;
         let slot = ReplySlot {
@@ -459,7 +474,7 @@ impl RequestReceiver {
         Some((command, slot, &self.bytes))
     }
 
-    /// As [`next`](Self::next), and takes from the lane what is missing: `None` only if nothing waits.
+    /// Returns the next command like [`next`](Self::next), fetching from the queue if necessary.
     pub(crate) fn next_or_fetch(&mut self) -> Option<(Command, ReplySlot, &[u8])> {
         if self.taken.is_empty() && self.fetch(|_| Poll::Ready(false)) != Poll::Ready(true) {
             return None;
@@ -467,13 +482,13 @@ impl RequestReceiver {
         self.next()
     }
 
-    /// Takes nothing more from callers; what was put in before still comes out.
+    /// Rejects new commands. Commands that are already queued can still be received.
     pub(crate) fn close(&mut self) {
         self.queue.lock().closed = true;
         self.queue.permits.close();
     }
 
-    /// Gives out a turn's answers and wakes who waits for them.
+    /// Delivers a batch of replies and wakes their callers.
     pub(crate) fn send_replies(&mut self, replies: &mut Vec<(ReplySlot, ReplyResult)>) {
         if replies.is_empty() {
             return;
@@ -491,7 +506,7 @@ impl RequestReceiver {
             {
                 self.wakers.push(waker);
             }
-            // One that was given up is answered after all, if its caller has not looked yet.
+            // A `TimedOut` slot still gets the reply if its caller has not polled since.
         }
         drop(inner);
         self.discarded.clear();
@@ -504,7 +519,7 @@ impl RequestReceiver {
 impl Drop for RequestReceiver {
     fn drop(&mut self) {
         self.close();
-        // Whoever still waits is told: a slot that is dropped does so.
+        // Dropping each slot wakes its caller.
         while let Some((_, slot, _)) = self.next_or_fetch() {
             drop(slot);
         }
@@ -554,7 +569,7 @@ mod tests {
         poll_once(&mut Context::from_waker(Waker::noop()))
     }
 
-    /// What comes out, by body.
+    /// Dequeues all requests and returns their bodies and reply slots.
     fn drain(receiver: &mut RequestReceiver) -> Vec<(String, ReplySlot)> {
         let mut drained = Vec::new();
         while let Some((command, slot, bytes)) = receiver.next_or_fetch() {
@@ -575,7 +590,7 @@ mod tests {
         assert_eq!(taken[0].0, "first");
         assert_eq!(taken[1].0, "second");
         assert!(poll(|cx| first.poll_reply(cx)).is_pending());
-        // Backwards, to see that places do not depend on the order.
+        // Reply in reverse to check that slots do not depend on reply order.
         let numbered = taken.into_iter().zip([1, 2]).rev();
         let mut replies = numbered
             .map(|((_, slot), xid)| (slot, ok_reply(xid)))
@@ -598,7 +613,7 @@ mod tests {
         let mut reserving = Box::pin(sender.reserve());
         assert!(poll(|cx| reserving.as_mut().poll(cx)).is_pending());
         assert_eq!(drain(&mut receiver).len(), 1);
-        // The room that came back is the waiting caller's, whoever asks.
+        // The freed permit goes to the waiting caller, so `try_reserve` cannot take it.
         assert_eq!(sender.try_reserve().err(), Some(TryReserveError::Full));
         assert!(reserving.await.is_some());
         drop(pending);
@@ -607,7 +622,7 @@ mod tests {
     #[test]
     fn abandoned_slots_are_freed_in_any_drop_order() {
         let (sender, mut receiver) = request_channel(10);
-        drop(submit_text(&sender, "gone before it is taken").unwrap());
+        drop(submit_text(&sender, "dropped while queued").unwrap());
         let dropped_before_reply = submit_text(&sender, "b").unwrap();
         let dropped_after_reply = submit_text(&sender, "c").unwrap();
         let mut taken = drain(&mut receiver);
@@ -624,7 +639,7 @@ mod tests {
         drop(dropped_after_reply);
         assert_eq!(sender.0.lock().free.len(), 3);
         assert_eq!(sender.0.abandoned.load(Ordering::Relaxed), 0);
-        // Used again.
+        // Freed slots are reused.
         let reused = submit_text(&sender, "d").unwrap();
         assert_eq!(sender.0.lock().slots.len(), 3);
         drop(reused);
@@ -660,20 +675,21 @@ mod tests {
         let monitor = sender.monitor();
         assert_eq!(monitor.is_overdue(), Some(false));
         let mut taken = submit_text(&sender, "taken").unwrap();
-        let mut timed_out = submit_text(&sender, "taken, and given up by its caller").unwrap();
+        let mut timed_out = submit_text(&sender, "taken, then timed out").unwrap();
         let slots = drain(&mut receiver);
         assert!(poll(|cx| receiver.poll_ready(cx)).is_pending());
         let mut queued = submit_text(&sender, "queued").unwrap();
-        drop(submit_text(&sender, "queued, and its caller went away").unwrap());
+        drop(submit_text(&sender, "queued, then abandoned").unwrap());
         assert_eq!(monitor.is_overdue(), Some(true));
-        monitor.fail_waiters(&"a nap".into());
+        monitor.fail_waiters(&"stalled".into());
         let outcome = |pending: &mut PendingReply<'_>| match poll(|cx| pending.poll_reply(cx)) {
             Poll::Ready(Some(Err(error))) => error.outcome(),
             other => panic!("{other:?}"),
         };
         assert_eq!(outcome(&mut queued), Outcome::NotDone);
         assert_eq!(outcome(&mut timed_out), Outcome::Unknown);
-        // It wakes up: what was queued is not there any more, and who has not looked yet is answered.
+        // The task resumes. The queued requests are gone, and the caller that has not polled yet
+        // gets its real reply.
         receiver.record_turn();
         assert_eq!(monitor.is_overdue(), Some(false));
         assert!(drain(&mut receiver).is_empty());
@@ -683,7 +699,7 @@ mod tests {
             poll(|cx| taken.poll_reply(cx)),
             Poll::Ready(Some(Ok(_)))
         ));
-        // Every place is free again, and so is all the room.
+        // All slots and permits are free again.
         let inner = sender.0.lock();
         assert_eq!(inner.free.len(), inner.slots.len());
         drop(inner);
@@ -695,7 +711,7 @@ mod tests {
     fn dropping_sender_closes_queue_after_pending_requests() {
         let (sender, mut receiver) = request_channel(3);
         let pending = submit_text(&sender, "last").unwrap();
-        // Nobody can hold a ticket longer than its client; here it stands for a caller that went away.
+        // A `PendingReply` borrows the sender, so it must be dropped first.
         drop(pending);
         drop(sender);
         assert_eq!(poll(|cx| receiver.poll_ready(cx)), Poll::Ready(true));

@@ -1,12 +1,15 @@
-//! The last bytes on a connection whose runtime is gone: written at once or not at all. Knows no frame.
+//! Best-effort session close after the client's runtime has shut down.
 //!
-//! They end the session, and with it what hangs on it. Where that is still in use, by a task that has not come to an await
-//! point since the runtime was told to end, they wait for the last [`SessionGuard`].
+//! The final bytes are opaque to this module and are written without blocking. They close the
+//! session, which releases its ephemeral nodes and locks. A task that has not reached an await
+//! point since the shutdown began may still rely on those, so the write is deferred until the last
+//! [`SessionGuard`] is dropped.
 //!
-//! A server may not read them if the connection ends too early. Apache ZooKeeper reads requests one by one, and gives a
-//! connection up at the first answer that it cannot deliver: of twenty requests that were under way when a process ended it
-//! read a handful, and never the goodbye behind them. So where answers are outstanding, and only there, the connection
-//! is held until the server has ended it, for a moment that all connections of the process share.
+//! The server may never read the close request if the connection closes too early. Apache ZooKeeper
+//! reads requests one at a time and drops a connection at the first reply it cannot deliver: with
+//! twenty requests in flight at process exit, it read only a handful and never reached the close
+//! request. If replies are outstanding, the connection is therefore kept open until the server
+//! closes it or a short process-wide grace period ends.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -22,28 +25,31 @@ use tokio::io::AsyncWrite;
 
 use super::transport::{Stream, Transport};
 
-/// How long all connections of a process are held together, when a runtime ends.
+/// Total time that connections are kept open at runtime shutdown, shared across the process.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Runtimes that end further apart have a moment each.
+/// Runtimes that shut down at least this far apart each get a new grace period.
 const GRACE_PERIOD_REUSE_WINDOW: Duration = Duration::from_secs(1);
 
-/// What is to be written last, and where.
+/// The bytes that close the session, and the connection to write them to.
 pub(super) struct FinalWrite {
     stream: DetachedStream,
     bytes: BytesMut,
-    /// The server still owes answers to earlier requests.
+    /// Whether earlier requests are still waiting for replies.
     replies_outstanding: bool,
 }
 
-/// A connection in which the runtime, which may be gone, has no part any more.
+/// A connection that no longer depends on the runtime, which may have shut down.
 enum DetachedStream {
     Tcp(std::net::TcpStream),
     Custom(Box<dyn Transport>),
 }
 
 impl FinalWrite {
+    /// Detaches `stream` from the runtime.
+    ///
     /// # Errors
-    /// When the runtime does not give the socket back.
+    ///
+    /// Fails if the socket cannot be deregistered from the runtime.
     pub(super) fn new(
         stream: Stream,
         bytes: BytesMut,
@@ -60,30 +66,31 @@ impl FinalWrite {
         })
     }
 
-    /// Writes it, and ends the connection.
+    /// Writes the bytes and closes the connection.
     fn send(mut self) {
         // Lazy, so that a failed write does not use up the grace period that all connections share.
         let grace_deadline = || {
             self.replies_outstanding
                 .then(|| shared_grace_deadline(Instant::now()))
         };
-        // A stream of the user's own may not bear to be used here, and a panic while another one ends the runtime would end
-        // the process.
+        // A custom stream may panic when used without its runtime. If the runtime is being dropped
+        // during unwinding, a second panic would abort the process.
         let result = catch_unwind(AssertUnwindSafe(|| match self.stream {
             DetachedStream::Tcp(stream) => write_tcp(stream, &mut self.bytes, grace_deadline),
             DetachedStream::Custom(stream) => write_custom(stream, &mut self.bytes, grace_deadline),
         }));
         match result.unwrap_or_else(|_| Err(io::Error::other("the stream panicked"))) {
-            Ok(()) => tracing::debug!("the runtime is gone; the server is told"),
+            Ok(()) => tracing::debug!("runtime shut down; sent the session close request"),
             Err(error) => tracing::warn!(
                 %error,
-                "the runtime is gone, and the server could not be told: the session ends by its timeout"
+                "failed to close the session at runtime shutdown; it will expire after the session \
+                 timeout"
             ),
         }
     }
 }
 
-/// Who uses what hangs on the session, and the farewell that waits for them.
+/// Counts live [`SessionGuard`]s and holds the final write until all of them are dropped.
 #[derive(Default)]
 pub(crate) struct GuardRegistry(Mutex<RegistryState>);
 
@@ -94,12 +101,13 @@ struct RegistryState {
 }
 
 impl GuardRegistry {
-    /// Says farewell now, or when the last use ends.
+    /// Sends the final write now, or when the last guard is dropped.
     pub(super) fn send_when_unguarded(&self, final_write: FinalWrite) {
         let mut state = self.lock();
         if state.guard_count > 0 {
             tracing::debug!(
-                "the runtime is gone; the server is told when nobody uses the session any more"
+                guards = state.guard_count,
+                "runtime shut down; deferring session close until all session guards are dropped"
             );
             state.final_write = Some(final_write);
             return;
@@ -108,7 +116,7 @@ impl GuardRegistry {
         final_write.send();
     }
 
-    /// The lock guards a count that no panic leaves half changed.
+    /// Locks the state, ignoring poisoning: a panic cannot leave the count inconsistent.
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -116,15 +124,18 @@ impl GuardRegistry {
 
 impl fmt::Debug for GuardRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Uses")
+        f.debug_tuple("GuardRegistry")
             .field(&self.lock().guard_count)
             .finish()
     }
 }
 
-/// Something that hangs on the session is in use. From [`Client::session_guard`](crate::Client::session_guard).
+/// A guard that keeps the client from closing its session when the runtime shuts down.
+///
+/// Created by [`Client::session_guard`](crate::Client::session_guard). The deferred close happens
+/// when the last guard is dropped.
 #[derive(Debug)]
-#[must_use = "the use ends when this is dropped"]
+#[must_use = "the guard only protects the session until it is dropped"]
 pub struct SessionGuard(Arc<GuardRegistry>);
 
 impl SessionGuard {
@@ -154,7 +165,7 @@ fn write_tcp(
     bytes: &mut BytesMut,
     grace_deadline: impl FnOnce() -> Option<Instant>,
 ) -> io::Result<()> {
-    // It does not block: the runtime made it so.
+    // The socket is still in non-blocking mode, as tokio left it.
     while !bytes.is_empty() {
         match stream.write(bytes)? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -162,7 +173,7 @@ fn write_tcp(
         }
     }
     stream.shutdown(Shutdown::Write)?;
-    // What was received and not read would turn the end of the connection into a reset.
+    // Drain the receive buffer: closing a socket with unread data resets the connection.
     let mut unread = [0; 4096];
     while matches!(stream.read(&mut unread), Ok(1..)) {}
     if let Some(deadline) = grace_deadline() {
@@ -181,7 +192,7 @@ fn write_tcp(
     Ok(())
 }
 
-/// The end of the moment that all connections share which end now.
+/// Returns the end of the current grace period, starting a new one if the last is too old.
 fn shared_grace_deadline(now: Instant) -> Instant {
     static STARTED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let mut started_at = STARTED_AT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -191,7 +202,7 @@ fn shared_grace_deadline(now: Instant) -> Instant {
     *started_at.insert(shared.unwrap_or(now)) + GRACE_PERIOD
 }
 
-/// Streams of the user's own are asked once, by nobody who could be woken.
+/// Writes to a custom stream. No task is left to wake, so a pending write or flush is an error.
 fn write_custom(
     mut stream: Box<dyn Transport>,
     bytes: &mut BytesMut,
@@ -205,15 +216,16 @@ fn write_custom(
             Poll::Pending => return Err(io::ErrorKind::WouldBlock.into()),
         }
     }
-    // Streams that encrypt may still hold what they took.
+    // A TLS stream may still be buffering the bytes.
     match Pin::new(&mut stream).poll_flush(cx)? {
         Poll::Ready(()) => {}
         Poll::Pending => return Err(io::ErrorKind::WouldBlock.into()),
     }
-    // Whether or not the end arrives, the bytes before it do.
+    // The bytes are already flushed, so a failed shutdown is harmless.
     let _ = Pin::new(&mut stream).poll_shutdown(cx);
     if let Some(deadline) = grace_deadline() {
-        // When the server has ended it cannot be seen: a runtime that is gone tells nobody that there is something to read.
+        // Without a runtime there are no readiness events to signal that the server has closed the
+        // connection, so wait out the whole grace period.
         while let Some(remaining) = deadline.checked_duration_since(Instant::now())
             && !remaining.is_zero()
         {
@@ -242,7 +254,7 @@ mod tests {
             std::thread::spawn(move || write_tcp(client, &mut "close".into(), grace_deadline));
 
         assert_eq!(io::read_to_string(&mut server).unwrap(), "close");
-        // More than the socket buffers take, so this fails unless the client keeps reading.
+        // This exceeds the socket buffers, so it fails unless the client keeps reading.
         server.write_all(&vec![0; 32 << 20]).unwrap();
         assert!(!closing.is_finished());
         drop(server);

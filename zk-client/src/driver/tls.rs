@@ -1,4 +1,4 @@
-//! Connections with TLS: a stream as [`transport`](super::transport) opens it, and the handshake on it.
+//! TLS on top of the TCP connections opened by [`transport`](super::transport).
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 use super::transport::{Stream, connect_tcp};
 use crate::hosts::Host;
 
-/// What all connections of a client have in common.
+/// The TLS connector shared by all connections of a client.
 #[derive(Clone)]
 pub(crate) struct Tls(TlsConnector);
 
@@ -26,7 +26,7 @@ impl Tls {
         Self(config.into())
     }
 
-    /// The server has to prove that it is the host that the connect string names.
+    /// Connects to `host` and verifies its certificate against the name in the connect string.
     pub(crate) async fn open(
         self,
         host: Host,
@@ -34,7 +34,7 @@ impl Tls {
         first_address: usize,
     ) -> io::Result<Stream> {
         let name = ServerName::try_from(host.name.clone()).map_err(|_| {
-            let text = format!("{:?} is a name that no certificate can have", host.name);
+            let text = format!("{:?} is not a valid TLS server name", host.name);
             io::Error::new(io::ErrorKind::InvalidInput, text)
         })?;
         let stream = connect_tcp(host, timeout, first_address).await?;
@@ -45,7 +45,9 @@ impl Tls {
     }
 }
 
-/// A connection after the handshake of the client's side. With TLS 1.3 the server may still refuse the client's certificate.
+/// A connection whose client-side handshake has completed.
+///
+/// With TLS 1.3, the server may still reject the client certificate after this point.
 struct TlsTransport(TlsStream<Stream>);
 
 impl AsyncRead for TlsTransport {
@@ -55,7 +57,8 @@ impl AsyncRead for TlsTransport {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.0).poll_read(cx, buffer) {
-            // Many servers close without a word of TLS. Of an answer in a frame the length says whether something is missing.
+            // Many servers close without sending `close_notify`. Treating that as a clean EOF is
+            // safe because the length prefix of a frame reveals truncation.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Poll::Ready(Ok(()))
             }
@@ -83,14 +86,17 @@ impl AsyncWrite for TlsTransport {
     }
 }
 
-/// Says what one side had against the other. There is nothing left to guess then, which [`PermissionDenied`](io::ErrorKind::PermissionDenied) stands
-/// for.
+/// Replaces a TLS failure with a descriptive error.
+///
+/// The result has kind [`PermissionDenied`](io::ErrorKind::PermissionDenied), which signals to the
+/// driver that the cause is known and needs no further diagnosis. Other I/O errors are returned
+/// unchanged.
 fn explain_tls_error(error: io::Error) -> io::Error {
     use AlertDescription as Alert;
     let denied = |text: String| io::Error::new(io::ErrorKind::PermissionDenied, text);
-    let no_tls = "the server does not take TLS on this port";
-    let other_causes =
-        "does not serve yet, or has too many connections from one address (maxClientCnxns)";
+    let no_tls = "the server does not accept TLS on this port";
+    let other_causes = "is not serving requests yet, or has too many connections from this address \
+        (maxClientCnxns)";
     match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
             denied(no_tls.to_owned())
@@ -105,16 +111,18 @@ fn explain_tls_error(error: io::Error) -> io::Error {
             | Alert::UnknownCA
             | Alert::AccessDenied),
         )) => denied(format!(
-            "the server refuses the certificate of this client, or wants one ({alert:?})"
+            "the server rejected the client certificate, or requires one and none was sent \
+             ({alert:?})"
         )),
         Some(Error::InvalidCertificate(
             reason @ (CertificateError::NotValidForName
             | CertificateError::NotValidForNameContext { .. }),
         )) => denied(format!(
-            "the server's certificate is for somebody else: {reason}; the host of the connect string has to be in its subjectAltName"
+            "the server certificate does not match the host name: {reason}; the host in the \
+             connect string must be listed in the certificate's subjectAltName"
         )),
-        Some(reason) => denied(format!("TLS failed: {reason}")),
-        // To a server without TLS the first bytes are the length of a frame that is too long.
+        Some(reason) => denied(format!("TLS error: {reason}")),
+        // A plaintext server reads the ClientHello as an oversized frame length and disconnects.
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             denied(format!("{no_tls}, {other_causes}"))
         }

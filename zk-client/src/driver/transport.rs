@@ -1,4 +1,4 @@
-//! How bytes reach a server: TCP by default, or whatever stream the user's connector makes. Knows no frame.
+//! Byte streams to a server: TCP by default, TLS, or a stream from a custom connector.
 
 use std::fmt;
 use std::io;
@@ -15,15 +15,15 @@ use tokio::net::TcpStream;
 use super::tls::Tls;
 use crate::hosts::Host;
 
-/// How long a server may take to say whether it is read-only (client-protocol, 15.7).
+/// Timeout for the `isro` probe, which checks whether a server is read-only
+/// (client-protocol, 15.7).
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A byte stream to a server, both ways.
+/// A bidirectional byte stream to a server.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-/// An open connection.
 pub(crate) enum Stream {
     Tcp(TcpStream),
     Custom(Box<dyn Transport>),
@@ -71,7 +71,7 @@ impl AsyncWrite for Stream {
 
 type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
 
-/// Opens transports.
+/// The way a client opens connections.
 #[derive(Clone)]
 pub(crate) enum Connector {
     Tcp,
@@ -104,7 +104,7 @@ impl Connector {
         }))
     }
 
-    /// Opens a transport; the caller drops the future when it takes longer than `timeout`.
+    /// Connects to `host`. The caller enforces `timeout` by dropping the future.
     pub(crate) fn open(
         &self,
         host: Host,
@@ -119,14 +119,14 @@ impl Connector {
         }
     }
 
-    /// Whether the server takes writes; no answer counts as no.
+    /// Returns whether the server accepts writes. An error or a timeout counts as `false`.
     pub(crate) async fn probe(self, host: Host) -> bool {
         let query = async {
             let mut stream = self.open(host, PROBE_TIMEOUT, 0).await?;
             stream.write_all(b"isro").await?;
             stream.flush().await?;
             let mut reply = Vec::new();
-            // "rw" or "ro", maybe with a line end.
+            // The reply is "rw" or "ro", possibly followed by a newline.
             stream.take(16).read_to_end(&mut reply).await?;
             io::Result::Ok(reply.trim_ascii() == b"rw")
         };
@@ -137,32 +137,35 @@ impl Connector {
     }
 }
 
-/// Whether tokio's time stands still in this runtime.
+/// Returns whether tokio's clock is paused in the current runtime.
 pub(crate) fn time_is_paused() -> bool {
     let tokio_now = || tokio::time::Instant::now();
     let (before, first) = (Instant::now(), tokio_now());
-    // Most often it is the system's time, and that is seen at once.
+    // Fast path: a clock that has never been paused matches the system clock.
     if before <= first.into_std() && first.into_std() <= Instant::now() {
         return false;
     }
-    // Time that was paused once and runs again differs from the system's, and moves with it.
+    // A clock that was paused and resumed is offset from the system clock, so check whether it
+    // advances.
     let start = Instant::now();
     while start.elapsed() < Duration::from_micros(1) {}
     tokio_now() == first
 }
 
-/// Resolves the name anew, each time: servers move.
+/// Connects to `host` over TCP, resolving its name on every call because addresses can change.
 pub(super) async fn connect_tcp(
     host: Host,
     timeout: Duration,
     first_address: usize,
 ) -> io::Result<Stream> {
     if time_is_paused() {
-        // Tokio moves paused time on while sockets wait, so that every timeout is over before a server can answer.
+        // Tokio auto-advances a paused clock while waiting for I/O, so every timeout would fire
+        // before the server could reply.
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "tokio's time is paused, and clients cannot use TCP then: connect inside the process, with \
-             ClientBuilder::connector (ZkServer::connector of zk-server-lite is one), or let time run",
+            "cannot connect over TCP while tokio's time is paused; resume time, or connect \
+             in-process with ClientBuilder::connector (for example, using ZkServer::connector from \
+             zk-server-lite)",
         ));
     }
     let addresses: Vec<_> = tokio::net::lookup_host((host.name.as_str(), host.port))
@@ -171,7 +174,7 @@ pub(super) async fn connect_tcp(
     if addresses.is_empty() {
         return Err(io::Error::new(
             io::ErrorKind::NotFound,
-            format!("{host} has no address"),
+            format!("{host} did not resolve to any address"),
         ));
     }
     Ok(Stream::Tcp(
@@ -179,7 +182,9 @@ pub(super) async fn connect_tcp(
     ))
 }
 
-/// Tries the addresses of a name in turn, from the `first` on (modulo their number), each with its share of the time.
+/// Tries each address in turn, giving each an equal share of `timeout`.
+///
+/// Starts at index `first_address`, modulo the number of addresses.
 async fn connect_any(
     mut addresses: Vec<SocketAddr>,
     timeout: Duration,
@@ -192,7 +197,7 @@ async fn connect_any(
     for address in addresses {
         match tokio::time::timeout(per_address_timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
-                // Requests are written in batches; waiting for more would only delay them.
+                // Requests are already batched, so Nagle's algorithm would only add latency.
                 stream.set_nodelay(true)?;
                 return Ok(stream);
             }

@@ -1,9 +1,11 @@
-//! Keeps time for sessions whose task does not: its thread is blocked, or nobody drives its runtime any more.
+//! Watchdog thread that enforces timeouts when a session task has stalled.
 //!
-//! A task that does not run can neither answer nor say that its session is over; callers on other threads would wait for it
-//! without end, and they may have no clock of their own. So one thread of the process looks at every client, a few times
-//! within the [patience](crate::ClientBuilder::connection_timeout) of its requests, and sleeps in between. It ends waits, and
-//! says what the clock says; it must not know sessions or sockets.
+//! A task stalls when its thread is blocked or its runtime is no longer driven. It can then neither
+//! complete requests nor report session expiry, and callers on other threads, which may have no
+//! timer available, would wait forever. One thread per process therefore checks every client
+//! several times per [connection timeout](crate::ClientBuilder::connection_timeout). It fails
+//! waiting requests and publishes session expiry based on the clock alone, without touching the
+//! session core or its socket.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock, Weak};
@@ -13,24 +15,23 @@ use std::time::{Duration, Instant};
 use super::publisher::Publisher;
 use super::request_queue::QueueMonitor;
 
-/// How many looks there are within the patience of a client, or more.
+/// Minimum number of checks per connection timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A busy machine may keep a task from running for a while.
+/// Lower bound on the stall timeout, since a loaded machine can delay a healthy task.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A client to look after.
 struct WatchedClient {
     queue: QueueMonitor,
     publisher: Weak<Publisher>,
     timeout: Duration,
-    /// For how long the task should have run and has not, as far as anybody has looked.
+    /// How long the task has been observed to be overdue; `None` if it is on schedule.
     stalled_for: Option<Duration>,
     last_check: Instant,
     next_check: Instant,
 }
 
-/// Looks after a client from now on, until its task has ended.
+/// Monitors a client until its session task exits.
 pub(crate) fn register(queue: QueueMonitor, publisher: &Arc<Publisher>, timeout: Duration) {
     static WATCHDOG: OnceLock<Option<mpsc::Sender<WatchedClient>>> = OnceLock::new();
     let watchdog = WATCHDOG.get_or_init(|| {
@@ -39,7 +40,11 @@ pub(crate) fn register(queue: QueueMonitor, publisher: &Arc<Publisher>, timeout:
         match thread.spawn(move || run(&receiver)) {
             Ok(_) => Some(sender),
             Err(error) => {
-                tracing::warn!(%error, "no thread to look after clients whose runtime stands still");
+                tracing::warn!(
+                    %error,
+                    "failed to spawn the watchdog thread; stalled client runtimes will not be \
+                     detected"
+                );
                 None
             }
         }
@@ -54,7 +59,7 @@ pub(crate) fn register(queue: QueueMonitor, publisher: &Arc<Publisher>, timeout:
         next_check: now,
     };
     if let Some(watchdog) = watchdog {
-        // The thread takes them as long as the process lives.
+        // The watchdog thread keeps receiving for the lifetime of the process.
         let _ = watchdog.send(client);
     }
 }
@@ -80,7 +85,7 @@ fn run(registrations: &mpsc::Receiver<WatchedClient>) {
 }
 
 impl WatchedClient {
-    /// `None` once there is nobody to look after.
+    /// Checks the client and schedules the next check. Returns `None` once the client is gone.
     fn check(&mut self, now: Instant) -> Option<()> {
         let publisher = self.publisher.upgrade()?;
         let liveness = &publisher.liveness;
@@ -88,17 +93,19 @@ impl WatchedClient {
         let overdue = liveness.is_overdue() || self.queue.is_overdue()?;
         if self.stall_timed_out(now, overdue) {
             let reason = format!(
-                "the client's own runtime has not run for {:?}: its thread is blocked, or nothing drives it any more",
+                "the client's runtime has not run for {:?}; its thread is blocked or the runtime \
+                 is no longer being driven",
                 self.timeout
             );
-            tracing::warn!(reason, "requests have waited long enough");
-            // What was submitted before this moment must not be sent after it.
+            tracing::warn!(reason, "client runtime stalled; failing pending requests");
+            // Requests submitted before this point must not be sent once the task resumes.
             liveness.record_loss();
             self.queue.fail_waiters(&reason.into());
             liveness.stalled().notify_waiters();
         }
         let check_interval = self.check_interval();
-        // What is past and was not told, because the client is being closed, needs no look of its own.
+        // An expiry that has passed but was not published, because the client is closing, must not
+        // trigger another immediate check.
         let expires_in = liveness
             .expires_in()
             .filter(|expires_in| !expires_in.is_zero());
@@ -111,9 +118,9 @@ impl WatchedClient {
         (self.timeout / CHECKS_PER_TIMEOUT).min(MAX_CHECK_INTERVAL)
     }
 
-    /// Takes in what a look showed; true if the task has stood still for as long as anybody waits.
+    /// Records the result of a check and returns whether the stall has reached the timeout.
     fn stall_timed_out(&mut self, now: Instant, overdue: bool) -> bool {
-        // After a pause of the whole process the task gets its chance.
+        // Cap the elapsed time so that a pause of the whole process does not count as a stall.
         let elapsed = now
             .saturating_duration_since(self.last_check)
             .min(self.check_interval());
@@ -137,7 +144,7 @@ mod tests {
     use super::*;
     use crate::driver::request_queue::request_channel;
 
-    /// After how many seconds of being overdue the wait of callers ends, with looks at these distances.
+    /// Returns the seconds until an overdue task times out, given checks at these intervals.
     fn times_out_after(timeout: u64, intervals: impl Iterator<Item = u64>) -> Option<u64> {
         let start = Instant::now();
         let mut client = WatchedClient {
@@ -163,7 +170,7 @@ mod tests {
     fn stall_is_reported_shortly_after_timeout() {
         assert_eq!(times_out_after(16, std::iter::repeat_n(2, 20)), Some(18));
         assert_eq!(times_out_after(100, std::iter::repeat_n(5, 40)), Some(105));
-        // Looks may come more often, because a session ends.
+        // Checks can be more frequent when a session is about to expire.
         assert_eq!(times_out_after(16, std::iter::repeat_n(1, 40)), Some(17));
         assert_eq!(
             times_out_after(u64::MAX, std::iter::repeat_n(5, 1_000)),

@@ -1,4 +1,4 @@
-//! The words of errors: what was attempted, on which path, what is known of the cause, and what to do next.
+//! Error messages: the operation, its path, the cause and a suggested fix.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use zk_proto::{ErrorCode, OpCode};
 
 use super::{Error, ErrorInner, ErrorKind, Outcome};
 
-/// An operation by the name of the method that starts it, as users know it; others by their constants.
+/// Displays an opcode as the client method that sends it, falling back to the opcode's name.
 pub(crate) struct MethodName(pub(crate) OpCode);
 
 impl fmt::Display for MethodName {
@@ -35,14 +35,14 @@ impl fmt::Display for MethodName {
             OpCode::GET_ALL_CHILDREN_NUMBER => "get_all_children_number",
             OpCode::ADD_WATCH => "watch",
             OpCode::WHO_AM_I => "who_am_i",
-            // An attempt that `Retry::run` cut off may have been anything.
+            // Placeholder for the unknown operation that a `Retry::run` deadline canceled.
             OpCode::ERROR => "run",
             op => return write!(f, "{op}"),
         })
     }
 }
 
-/// What a server's code means for this operation, and what to do next.
+/// Writes what a server error code means for this operation, and how to fix it.
 fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) -> fmt::Result {
     let ErrorInner {
         op,
@@ -54,118 +54,152 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
     if let Some(chroot) = &hints.missing_chroot {
         return write!(
             f,
-            "the chroot {chroot} does not exist; create it with a client whose connect string has none"
+            "the chroot {chroot} does not exist (NoNode); create it using a client that connects \
+             without a chroot"
         );
     }
     f.write_str(match (code, *op) {
         (ErrorCode::NO_NODE, _) if error.is_create_below_root() => {
-            "the root of this namespace does not exist; ensure_namespace() creates it"
+            "the namespace root does not exist (NoNode); call ensure_namespace() to create it"
         }
         (ErrorCode::NO_NODE, _) if creates && in_multi => {
-            "the parent node does not exist; create it first, in the same multi or before"
+            "the parent node does not exist (NoNode); create it first, either before the multi or \
+             as an earlier operation in it"
         }
         (ErrorCode::NO_NODE, _) if creates => {
-            "the parent node does not exist; with_parents() creates it"
+            "the parent node does not exist (NoNode); use with_parents() to create it"
         }
-        (ErrorCode::NO_NODE, _) => "the node does not exist",
-        (ErrorCode::NODE_EXISTS, _) => "the node exists already; set_data() changes its data",
+        (ErrorCode::NO_NODE, _) => "the node does not exist (NoNode)",
+        (ErrorCode::NODE_EXISTS, _) => {
+            "the node already exists (NodeExists); use set_data() to change its data"
+        }
         (ErrorCode::BAD_VERSION, _) => return fmt_bad_version(f, *op, hints.expected_version),
         (ErrorCode::NO_AUTH, _) => {
-            // Who may create or delete a node is up to its parent.
+            // The CREATE and DELETE permissions are checked against the parent's ACL.
             let parent = creates || *op == OpCode::DELETE;
-            let node = if parent { "the parent node" } else { "the node" };
+            let node = if parent {
+                "the parent node"
+            } else {
+                "the node"
+            };
             return fmt_no_auth(f, node, hints.identities.as_deref());
         }
         (ErrorCode::NOT_EMPTY, _) if in_multi => {
-            "the node has children; delete them first, in the same multi or before"
+            "the node has children (NotEmpty); delete them first, either before the multi or as \
+             earlier operations in it"
         }
-        (ErrorCode::NOT_EMPTY, _) => "the node has children; with_children() deletes them too",
+        (ErrorCode::NOT_EMPTY, _) => {
+            "the node has children (NotEmpty); use with_children() to delete recursively"
+        }
         (ErrorCode::NO_CHILDREN_FOR_EPHEMERALS, _) => {
-            "the parent node is ephemeral and can have no children; create the node below a persistent one"
+            "the parent node is ephemeral and cannot have children (NoChildrenForEphemerals); use \
+             a persistent parent"
         }
         (ErrorCode::INVALID_ACL, _) if hints.identities.as_ref().is_some_and(Vec::is_empty) => {
-            "the server does not take the access control list; Acl::creator_all() needs credentials, which add_auth() adds, \
-             and every scheme must be one that the server knows"
+            "the server rejected the ACL (InvalidACL); Acl::creator_all() requires credentials \
+             from add_auth(), and every scheme must be supported by the server"
         }
         (ErrorCode::INVALID_ACL, _) => {
-            "the server does not take the access control list; every scheme must be one that it knows, with an id as that \
-             scheme writes it"
+            "the server rejected the ACL (InvalidACL); every scheme must be supported by the \
+             server, and every id must be valid for its scheme"
         }
         (ErrorCode::QUOTA_EXCEEDED, _) => {
-            "a quota at or above the node would be exceeded; delete what is not needed, or have the quota raised"
+            "the write would exceed a quota on the node or an ancestor (QuotaExceeded); delete \
+             unused nodes or raise the quota"
         }
         (ErrorCode::NOT_READ_ONLY, _) => {
-            "the server is cut off from its ensemble and takes no writes; try again when the client has found another one"
+            "the server is read-only because it is partitioned from the quorum (NotReadOnly); \
+             retry once the client has connected to a read-write server"
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::CREATE_TTL) => {
-            "nodes with a time to live are switched off; set extendedTypesEnabled=true in the servers' zoo.cfg, or \
-             ZkServerBuilder::ttl_nodes(true) where a test runs its own server"
+            "TTL nodes are disabled (Unimplemented); set extendedTypesEnabled=true in zoo.cfg on \
+             the servers, or use ZkServerBuilder::ttl_nodes(true) for an embedded test server"
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::ADD_WATCH) => {
-            "servers have persistent watches since ZooKeeper 3.6; with an older one, use the watches of reads, such as exists(..).watch()"
+            "persistent watches require ZooKeeper 3.6 or later (Unimplemented); on older servers, \
+             use one-shot watches such as exists(..).watch()"
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::RECONFIG) => {
-            "a standalone server has no members to change"
+            "a standalone server cannot be reconfigured (Unimplemented)"
         }
         (ErrorCode::UNIMPLEMENTED, _) => {
-            "the server does not know this operation; a newer version of ZooKeeper may"
+            "the server does not support this operation (Unimplemented); it may require a newer \
+             version of ZooKeeper"
         }
         (ErrorCode::RECONFIG_DISABLED, _) => {
-            "reconfiguration is switched off; set reconfigEnabled=true in the servers' zoo.cfg"
+            "dynamic reconfiguration is disabled (ReconfigDisabled); set reconfigEnabled=true in \
+             zoo.cfg on the servers"
         }
         (ErrorCode::RECONFIG_IN_PROGRESS, _) => {
-            "another change of the membership is under way; try again when get_config() shows it"
+            "another reconfiguration is in progress (ReconfigInProgress); retry once get_config() \
+             shows its result"
         }
         (ErrorCode::NEW_CONFIG_NO_QUORUM, _) => {
-            "too few of the new members are up to date; start them, and try again when they have joined"
+            "too few servers in the new configuration are in sync to form a quorum \
+             (NewConfigNoQuorum); start them and retry once they have joined"
         }
         (ErrorCode::BAD_ARGUMENTS, OpCode::RECONFIG) => {
-            "the servers cannot read the new membership; a member is written server.4=host:2888:3888;2181"
+            "the new membership is invalid (BadArguments); specify each member in the form \
+             server.4=host:2888:3888;2181"
         }
         (ErrorCode::BAD_ARGUMENTS, _) => {
-            "the server refuses an argument of the request; its log may say which"
+            "the server rejected an argument of the request (BadArguments); check the server log \
+             for details"
         }
         (ErrorCode::MARSHALLING_ERROR, _) => {
-            "the server cannot read the request, or would have to write too long an answer; its log may say why"
+            "the server could not decode the request, or the reply would be too large \
+             (MarshallingError); check the server log for details"
         }
-        (ErrorCode::NO_WATCHER, _) => "the server knows no such watch of this client",
-        (ErrorCode::SESSION_EXPIRED | ErrorCode::UNKNOWN_SESSION, _) => {
-            "the session is over; the client begins a new one, unless it is told to end with it"
+        (ErrorCode::NO_WATCHER, _) => {
+            "the server has no matching watch for this client (NoWatcher)"
+        }
+        (ErrorCode::SESSION_EXPIRED, _) => {
+            "the session has expired (SessionExpired); the client starts a new one unless \
+             ExpiryPolicy::Close is set"
+        }
+        (ErrorCode::UNKNOWN_SESSION, _) => {
+            "the session has expired or was closed (UnknownSession); the client starts a new one \
+             unless ExpiryPolicy::Close is set"
         }
         (ErrorCode::SESSION_MOVED, _) => {
-            "the session has moved to another server; try again when the client has followed"
+            "the session has moved to another server (SessionMoved); retry once the client has \
+             reconnected"
         }
-        (ErrorCode::THROTTLED_OP, _) => "the server has too many requests; try again later",
-        (ErrorCode::REQUEST_TIMEOUT | ErrorCode::OPERATION_TIMEOUT, _) => {
-            "the server did not finish the request in time"
+        (ErrorCode::THROTTLED_OP, _) => {
+            "the server is overloaded and throttled the request (ThrottledOp); retry later"
+        }
+        (ErrorCode::REQUEST_TIMEOUT, _) => "the request timed out on the server (RequestTimeout)",
+        (ErrorCode::OPERATION_TIMEOUT, _) => {
+            "the request timed out on the server (OperationTimeout)"
         }
         (ErrorCode::EPHEMERAL_ON_LOCAL_SESSION, _) => {
-            "the session is known to one server only and can own no nodes; set localSessionsUpgradingEnabled=true in the \
-             servers' zoo.cfg"
+            "a local session cannot create ephemeral nodes (EphemeralOnLocalSession); set \
+             localSessionsUpgradingEnabled=true in zoo.cfg on the servers"
         }
         (ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH, _) => {
-            "the server takes only clients that authenticate with SASL, which this client does not"
+            "the server requires SASL authentication, which this client does not support \
+             (SessionClosedRequireSaslAuth)"
         }
-        (ErrorCode::AUTH_FAILED, _) => "the server refuses the client's credentials",
+        (ErrorCode::AUTH_FAILED, _) => "the server rejected the client's credentials (AuthFailed)",
         _ => return write!(f, "{code}"),
     })
 }
 
 fn fmt_bad_version(f: &mut fmt::Formatter<'_>, op: OpCode, version: Option<i64>) -> fmt::Result {
     let (subject, getter) = match op {
-        OpCode::SET_ACL => ("the access control list", "get_acl()"),
+        OpCode::SET_ACL => ("the ACL", "get_acl()"),
         OpCode::RECONFIG => ("the configuration", "get_config()"),
         _ => ("the node", "get_data()"),
     };
     match version {
-        // As it is written in the configuration itself.
+        // Hexadecimal, to match the version shown in the configuration text.
         Some(version) if op == OpCode::RECONFIG => {
-            write!(f, "{subject} does not have version {version:x}")?
+            write!(f, "{subject} is not at version {version:x}")?
         }
-        Some(version) => write!(f, "{subject} does not have version {version}")?,
-        None => write!(f, "{subject} has another version than expected")?,
+        Some(version) => write!(f, "{subject} is not at version {version}")?,
+        None => write!(f, "{subject} is not at the expected version")?,
     }
-    write!(f, "; read it again with {getter}")
+    write!(f, " (BadVersion); read the current version with {getter}")
 }
 
 fn fmt_no_auth(
@@ -174,14 +208,18 @@ fn fmt_no_auth(
     identities: Option<&[String]>,
 ) -> fmt::Result {
     match identities {
-        None => write!(f, "no permission on {node}; add_auth() adds credentials"),
+        None => write!(
+            f,
+            "permission denied on {node} (NoAuth); use add_auth() to add credentials"
+        ),
         Some([]) => write!(
             f,
-            "no permission on {node} with no credentials; add_auth() adds them"
+            "permission denied on {node} for an unauthenticated client (NoAuth); use add_auth() to \
+             add credentials"
         ),
         Some(identities) => write!(
             f,
-            "no permission on {node} as {}; add_auth() adds other credentials",
+            "permission denied on {node} for {} (NoAuth); use add_auth() to add other credentials",
             identities.join(" and ")
         ),
     }
@@ -197,7 +235,7 @@ impl fmt::Display for Error {
             None => write!(f, "{}", MethodName(self.0.op))?,
         }
         match (&self.0.path, &self.0.kind) {
-            // It names the path itself.
+            // A `BadPath` message already includes the path.
             (_, ErrorKind::BadPath(_)) | (None, _) => {}
             (Some(path), _) => write!(f, " {path:?}")?,
         }
@@ -209,22 +247,27 @@ impl fmt::Display for Error {
             ErrorKind::ConnectionLost => f.write_str(": connection lost"),
             ErrorKind::Unreachable(reason) => write!(f, ": {reason}"),
             ErrorKind::SessionExpired => f.write_str(": session expired"),
-            ErrorKind::AuthFailed => f.write_str(": the server refuses the client's credentials, and the client is of no further use; make a new one with others"),
+            ErrorKind::AuthFailed => f.write_str(
+                ": the server rejected the client's credentials (AuthFailed) and the client is no \
+                 longer usable; create a new client with valid credentials",
+            ),
             ErrorKind::Closed => f.write_str(": the client is closed"),
             ErrorKind::DeadlineExceeded => f.write_str(": deadline exceeded"),
             ErrorKind::RequestTooLarge { bytes, limit } => write!(
                 f,
-                ": a request of {bytes} bytes, and a server closes the connection on more than {limit} (its \
-                 jute.maxbuffer); where the servers take more, raise ClientBuilder::max_request_bytes"
+                ": the request is {bytes} bytes, but servers close the connection on requests over \
+                 {limit} bytes (jute.maxbuffer); if your servers allow more, raise \
+                 ClientBuilder::max_request_bytes"
             ),
             ErrorKind::ReplyTooLarge { bytes, limit } => write!(
                 f,
-                ": the answer has {bytes} bytes, and this client takes {limit}; raise ClientBuilder::max_reply_bytes, or \
-                 ask for less at once"
+                ": the reply is {bytes} bytes, which exceeds the client's limit of {limit} bytes; \
+                 raise ClientBuilder::max_reply_bytes or request less data at once"
             ),
             ErrorKind::BadGzip(reason) => write!(
                 f,
-                ": the data are compressed with gzip, and cannot be read: {reason}; a client without with_gzip() reads them as they are"
+                ": failed to decompress the node's gzip data: {reason}; use a client without \
+                 with_gzip() to read the raw bytes"
             ),
             ErrorKind::BadPath(error) => write!(f, ": {error}"),
             ErrorKind::InvalidRequest(error) => write!(f, ": {error}"),
@@ -238,7 +281,7 @@ impl fmt::Display for Error {
         match self.0.outcome {
             Outcome::NotDone => Ok(()),
             Outcome::Unknown => f.write_str(" (outcome unknown)"),
-            Outcome::Done => f.write_str(" (done)"),
+            Outcome::Done => f.write_str(" (the server executed the request)"),
         }
     }
 }
@@ -266,7 +309,7 @@ mod tests {
     fn user_facing_opcodes_display_as_method_names() {
         for op in (-11..=107).map(OpCode) {
             let Some(name) = op.name() else { continue };
-            // What only the session's task sends.
+            // These opcodes have no corresponding client method.
             let internal_ops = [
                 OpCode::NOTIFICATION,
                 OpCode::PING,
@@ -284,7 +327,7 @@ mod tests {
         }
     }
 
-    /// In the order of the match.
+    /// Cases follow the order of the match arms in `fmt_server_error`.
     #[test]
     fn server_errors_suggest_fix() {
         use ErrorCode as E;
@@ -292,114 +335,129 @@ mod tests {
             (
                 OpCode::CREATE2,
                 E::NO_NODE,
-                "create \"/a/b\": the parent node does not exist; with_parents() creates it",
+                "create \"/a/b\": the parent node does not exist (NoNode); use with_parents() to \
+                 create it",
             ),
             (
                 OpCode::GET_DATA,
                 E::NO_NODE,
-                "get_data \"/a/b\": the node does not exist",
+                "get_data \"/a/b\": the node does not exist (NoNode)",
             ),
             (
                 OpCode::CREATE2,
                 E::NODE_EXISTS,
-                "create \"/a/b\": the node exists already; set_data() changes its data",
+                "create \"/a/b\": the node already exists (NodeExists); use set_data() to change \
+                 its data",
             ),
             (
                 OpCode::DELETE,
                 E::NOT_EMPTY,
-                "delete \"/a/b\": the node has children; with_children() deletes them too",
+                "delete \"/a/b\": the node has children (NotEmpty); use with_children() to delete \
+                 recursively",
             ),
             (
                 OpCode::CREATE2,
                 E::NO_CHILDREN_FOR_EPHEMERALS,
-                "create \"/a/b\": the parent node is ephemeral and can have no children; create the node below a persistent one",
+                "create \"/a/b\": the parent node is ephemeral and cannot have children \
+                 (NoChildrenForEphemerals); use a persistent parent",
             ),
             (
                 OpCode::SET_ACL,
                 E::INVALID_ACL,
-                "set_acl \"/a/b\": the server does not take the access control list; every scheme must be one that it knows, \
-                 with an id as that scheme writes it",
+                "set_acl \"/a/b\": the server rejected the ACL (InvalidACL); every scheme must be \
+                 supported by the server, and every id must be valid for its scheme",
             ),
             (
                 OpCode::SET_DATA,
                 E::QUOTA_EXCEEDED,
-                "set_data \"/a/b\": a quota at or above the node would be exceeded; delete what is not needed, or have the quota \
-                 raised",
+                "set_data \"/a/b\": the write would exceed a quota on the node or an ancestor \
+                 (QuotaExceeded); delete unused nodes or raise the quota",
             ),
             (
                 OpCode::SET_DATA,
                 E::NOT_READ_ONLY,
-                "set_data \"/a/b\": the server is cut off from its ensemble and takes no writes; try again when the client has \
-                 found another one",
+                "set_data \"/a/b\": the server is read-only because it is partitioned from the \
+                 quorum (NotReadOnly); retry once the client has connected to a read-write server",
             ),
             (
                 OpCode::CREATE_TTL,
                 E::UNIMPLEMENTED,
-                "create \"/a/b\": nodes with a time to live are switched off; set extendedTypesEnabled=true in the servers' \
-                 zoo.cfg, or ZkServerBuilder::ttl_nodes(true) where a test runs its own server",
+                "create \"/a/b\": TTL nodes are disabled (Unimplemented); set \
+                 extendedTypesEnabled=true in zoo.cfg on the servers, or use \
+                 ZkServerBuilder::ttl_nodes(true) for an embedded test server",
             ),
             (
                 OpCode::ADD_WATCH,
                 E::UNIMPLEMENTED,
-                "watch \"/a/b\": servers have persistent watches since ZooKeeper 3.6; with an older one, use the watches of reads, \
-                 such as exists(..).watch()",
+                "watch \"/a/b\": persistent watches require ZooKeeper 3.6 or later \
+                 (Unimplemented); on older servers, use one-shot watches such as \
+                 exists(..).watch()",
             ),
             (
                 OpCode::GET_EPHEMERALS,
                 E::UNIMPLEMENTED,
-                "get_ephemerals \"/a/b\": the server does not know this operation; a newer version of ZooKeeper may",
+                "get_ephemerals \"/a/b\": the server does not support this operation \
+                 (Unimplemented); it may require a newer version of ZooKeeper",
             ),
             (
                 OpCode::SET_DATA,
                 E::BAD_ARGUMENTS,
-                "set_data \"/a/b\": the server refuses an argument of the request; its log may say which",
+                "set_data \"/a/b\": the server rejected an argument of the request (BadArguments); \
+                 check the server log for details",
             ),
             (
                 OpCode::GET_DATA,
                 E::MARSHALLING_ERROR,
-                "get_data \"/a/b\": the server cannot read the request, or would have to write too long an answer; its log may \
-                 say why",
+                "get_data \"/a/b\": the server could not decode the request, or the reply would be \
+                 too large (MarshallingError); check the server log for details",
             ),
             (
                 OpCode::CHECK_WATCHES,
                 E::NO_WATCHER,
-                "check_watches \"/a/b\": the server knows no such watch of this client",
+                "check_watches \"/a/b\": the server has no matching watch for this client \
+                 (NoWatcher)",
             ),
             (
                 OpCode::GET_DATA,
                 E::SESSION_EXPIRED,
-                "get_data \"/a/b\": the session is over; the client begins a new one, unless it is told to end with it",
+                "get_data \"/a/b\": the session has expired (SessionExpired); the client starts a \
+                 new one unless ExpiryPolicy::Close is set",
             ),
             (
                 OpCode::GET_DATA,
                 E::SESSION_MOVED,
-                "get_data \"/a/b\": the session has moved to another server; try again when the client has followed",
+                "get_data \"/a/b\": the session has moved to another server (SessionMoved); retry \
+                 once the client has reconnected",
             ),
             (
                 OpCode::GET_DATA,
                 E::THROTTLED_OP,
-                "get_data \"/a/b\": the server has too many requests; try again later",
+                "get_data \"/a/b\": the server is overloaded and throttled the request \
+                 (ThrottledOp); retry later",
             ),
             (
                 OpCode::GET_DATA,
                 E::REQUEST_TIMEOUT,
-                "get_data \"/a/b\": the server did not finish the request in time (outcome unknown)",
+                "get_data \"/a/b\": the request timed out on the server (RequestTimeout) (outcome \
+                 unknown)",
             ),
             (
                 OpCode::CREATE2,
                 E::EPHEMERAL_ON_LOCAL_SESSION,
-                "create \"/a/b\": the session is known to one server only and can own no nodes; set \
-                 localSessionsUpgradingEnabled=true in the servers' zoo.cfg",
+                "create \"/a/b\": a local session cannot create ephemeral nodes \
+                 (EphemeralOnLocalSession); set localSessionsUpgradingEnabled=true in zoo.cfg on \
+                 the servers",
             ),
             (
                 OpCode::GET_DATA,
                 E::SESSION_CLOSED_REQUIRE_SASL_AUTH,
-                "get_data \"/a/b\": the server takes only clients that authenticate with SASL, which this client does not",
+                "get_data \"/a/b\": the server requires SASL authentication, which this client \
+                 does not support (SessionClosedRequireSaslAuth)",
             ),
             (
                 OpCode::GET_DATA,
                 E::AUTH_FAILED,
-                "get_data \"/a/b\": the server refuses the client's credentials",
+                "get_data \"/a/b\": the server rejected the client's credentials (AuthFailed)",
             ),
             (
                 OpCode::GET_DATA,
@@ -413,23 +471,27 @@ mod tests {
         for (code, text) in [
             (
                 E::UNIMPLEMENTED,
-                "reconfig: a standalone server has no members to change",
+                "reconfig: a standalone server cannot be reconfigured (Unimplemented)",
             ),
             (
                 E::RECONFIG_DISABLED,
-                "reconfig: reconfiguration is switched off; set reconfigEnabled=true in the servers' zoo.cfg",
+                "reconfig: dynamic reconfiguration is disabled (ReconfigDisabled); set \
+                 reconfigEnabled=true in zoo.cfg on the servers",
             ),
             (
                 E::RECONFIG_IN_PROGRESS,
-                "reconfig: another change of the membership is under way; try again when get_config() shows it",
+                "reconfig: another reconfiguration is in progress (ReconfigInProgress); retry once \
+                 get_config() shows its result",
             ),
             (
                 E::NEW_CONFIG_NO_QUORUM,
-                "reconfig: too few of the new members are up to date; start them, and try again when they have joined",
+                "reconfig: too few servers in the new configuration are in sync to form a quorum \
+                 (NewConfigNoQuorum); start them and retry once they have joined",
             ),
             (
                 E::BAD_ARGUMENTS,
-                "reconfig: the servers cannot read the new membership; a member is written server.4=host:2888:3888;2181",
+                "reconfig: the new membership is invalid (BadArguments); specify each member in \
+                 the form server.4=host:2888:3888;2181",
             ),
         ] {
             assert_eq!(reconfig(code), text);
@@ -442,20 +504,24 @@ mod tests {
         for (error, text) in [
             (
                 error(OpCode::SET_DATA).with_expected_version(7),
-                "set_data \"/a\": the node does not have version 7; read it again with get_data()",
+                "set_data \"/a\": the node is not at version 7 (BadVersion); read the current \
+                 version with get_data()",
             ),
             (
                 error(OpCode::SET_ACL).with_expected_version(7),
-                "set_acl \"/a\": the access control list does not have version 7; read it again with get_acl()",
+                "set_acl \"/a\": the ACL is not at version 7 (BadVersion); read the current \
+                 version with get_acl()",
             ),
             (
                 Error::server(OpCode::RECONFIG, None, ErrorCode::BAD_VERSION)
                     .with_expected_version(0x1_0000_000a_i64),
-                "reconfig: the configuration does not have version 10000000a; read it again with get_config()",
+                "reconfig: the configuration is not at version 10000000a (BadVersion); read the \
+                 current version with get_config()",
             ),
             (
                 error(OpCode::DELETE),
-                "delete \"/a\": the node has another version than expected; read it again with get_data()",
+                "delete \"/a\": the node is not at the expected version (BadVersion); read the \
+                 current version with get_data()",
             ),
         ] {
             assert_eq!(error.to_string(), text);
@@ -469,21 +535,25 @@ mod tests {
         for (error, text) in [
             (
                 error(OpCode::GET_DATA).with_identities(Vec::new()),
-                "get_data \"/a/b\": no permission on the node with no credentials; add_auth() adds them",
+                "get_data \"/a/b\": permission denied on the node for an unauthenticated client \
+                 (NoAuth); use add_auth() to add credentials",
             ),
             (
                 error(OpCode::DELETE).with_identities(bob()),
-                "delete \"/a/b\": no permission on the parent node as digest:bob and x509; add_auth() adds other credentials",
+                "delete \"/a/b\": permission denied on the parent node for digest:bob and x509 \
+                 (NoAuth); use add_auth() to add other credentials",
             ),
             (
                 error(OpCode::CREATE2),
-                "create \"/a/b\": no permission on the parent node; add_auth() adds credentials",
+                "create \"/a/b\": permission denied on the parent node (NoAuth); use add_auth() to \
+                 add credentials",
             ),
             (
                 server_error(OpCode::CREATE2, "/a", ErrorCode::INVALID_ACL)
                     .with_identities(Vec::new()),
-                "create \"/a\": the server does not take the access control list; Acl::creator_all() needs credentials, which \
-                 add_auth() adds, and every scheme must be one that the server knows",
+                "create \"/a\": the server rejected the ACL (InvalidACL); Acl::creator_all() \
+                 requires credentials from add_auth(), and every scheme must be supported by the \
+                 server",
             ),
         ] {
             assert_eq!(error.to_string(), text);
@@ -495,13 +565,15 @@ mod tests {
         let error = || server_error(OpCode::CREATE2, "/a", ErrorCode::NO_NODE);
         assert_eq!(
             error().to_string(),
-            "create \"/a\": the root of this namespace does not exist; ensure_namespace() creates it"
+            "create \"/a\": the namespace root does not exist (NoNode); call ensure_namespace() to \
+             create it"
         );
         assert_eq!(
             error()
                 .with_missing_chroot("/not/there".to_owned())
                 .to_string(),
-            "create \"/a\": the chroot /not/there does not exist; create it with a client whose connect string has none"
+            "create \"/a\": the chroot /not/there does not exist (NoNode); create it using a \
+             client that connects without a chroot"
         );
     }
 
@@ -514,12 +586,13 @@ mod tests {
         };
         assert_eq!(
             error(OpCode::CREATE2, ErrorCode::NO_NODE),
-            "multi, operation 2 of 3: create \"/a/b\": the parent node does not exist; create it first, in the same multi or \
-             before"
+            "multi, operation 2 of 3: create \"/a/b\": the parent node does not exist (NoNode); \
+             create it first, either before the multi or as an earlier operation in it"
         );
         assert_eq!(
             error(OpCode::DELETE, ErrorCode::NOT_EMPTY),
-            "multi, operation 2 of 3: delete \"/a/b\": the node has children; delete them first, in the same multi or before"
+            "multi, operation 2 of 3: delete \"/a/b\": the node has children (NotEmpty); delete \
+             them first, either before the multi or as earlier operations in it"
         );
     }
 
@@ -530,15 +603,15 @@ mod tests {
         for (error, text) in [
             (
                 Error::bad_path(OpCode::GET_DATA, bad()),
-                "get_data: path \"a\" does not start with '/' (byte 0)",
+                format!("get_data: {}", bad()),
             ),
             (
                 Error::bad_path(OpCode::ERROR, bad()).with_method("with_namespace"),
-                "with_namespace: path \"a\" does not start with '/' (byte 0)",
+                format!("with_namespace: {}", bad()),
             ),
             (
                 Error::bad_hosts(chroot.clone()),
-                "connect: the connect string's chroot: path \"/a/\" ends with '/' (byte 2)",
+                format!("connect: {chroot}"),
             ),
         ] {
             assert_eq!(error.to_string(), text);

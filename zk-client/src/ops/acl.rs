@@ -1,6 +1,6 @@
-//! Access lists: `getACL`, `setACL`.
+//! The `getACL` and `setACL` operations.
 //!
-//! It must not know schemes: an [`Acl`] is data.
+//! Schemes are not interpreted here: each [`Acl`] is passed through unchanged.
 
 use std::borrow::Cow;
 
@@ -15,17 +15,17 @@ use super::multi::ANY_VERSION;
 use crate::client::Client;
 use crate::error::Error;
 
-/// A node's access list and metadata, as of one moment.
+/// A node's ACL and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AclList {
-    /// The entries; a server masks digests for those who may not administer the node.
+    /// The ACL entries. The server masks digests unless the client has the ADMIN permission.
     pub acl: Vec<Acl>,
-    /// The metadata; `aversion` is the list's version.
+    /// The node's metadata. `aversion` is the version of the ACL.
     pub stat: Stat,
 }
 
-/// Reads an access list. From [`Client::get_acl`].
+/// Builder for reading a node's ACL, created by [`Client::get_acl`].
 #[derive(Debug)]
 #[must_use = "a read does nothing until it is awaited"]
 #[doc(alias = "GetACLBuilder")]
@@ -39,15 +39,16 @@ impl<'a> GetAcl<'a> {
         Self { client, path }
     }
 
-    /// The access list and the node's metadata.
+    /// Returns the node's ACL and metadata.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`; `NO_AUTH` without the right to read or to administer; a refused path; connection errors.
+    /// Returns `NO_NODE` if the node does not exist, or `NO_AUTH` if the client has neither the
+    /// READ nor the ADMIN permission. Also fails on an invalid path or a connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn send(self) -> Result<AclList, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_ACL, self.path)?;
         let call = Call::read(self.client, OpCode::GET_ACL, Some(&path));
@@ -62,7 +63,7 @@ impl<'a> GetAcl<'a> {
 
 into_future!(GetAcl => AclList);
 
-/// Replaces an access list. From [`Client::set_acl`].
+/// Builder for replacing a node's ACL, created by [`Client::set_acl`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -73,8 +74,8 @@ into_future!(GetAcl => AclList);
 /// use zk_client::Acl;
 ///
 /// client.add_auth("digest", "bob:secret").await?;
-/// let now = client.get_acl("/config").await?;
-/// client.set_acl("/config", Acl::creator_all()).version(now.stat.aversion).await?;
+/// let current = client.get_acl("/config").await?;
+/// client.set_acl("/config", Acl::creator_all()).version(current.stat.aversion).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -97,23 +98,24 @@ impl<'a> SetAcl<'a> {
         }
     }
 
-    /// Replaces the list only if this is its version (`aversion`); -1 is any.
+    /// Replaces the ACL only if the node's `aversion` matches. -1 matches any version.
     #[doc(alias = "withVersion")]
     pub fn version(mut self, aversion: i32) -> Self {
         self.version = aversion;
         self
     }
 
-    /// Replaces the list; the metadata afterwards is returned.
+    /// Replaces the ACL and returns the node's updated metadata.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`, `BAD_VERSION`, `INVALID_ACL`, `NO_AUTH` without the right to administer; a refused path or an empty list;
-    /// connection errors with their outcome.
+    /// The server can return `NO_NODE`, `BAD_VERSION`, `INVALID_ACL`, or `NO_AUTH` if the client
+    /// lacks the ADMIN permission. An invalid path or an empty ACL is rejected before sending.
+    /// After a connection error, check [`Error::outcome`].
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the list may be replaced; read it to know.
+    /// If the future is dropped, the ACL may or may not be replaced. Read it back to find out.
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_ACL, self.path)?;
         if self.acl.is_empty() {

@@ -1,6 +1,6 @@
-//! Operations on the session and the ensemble rather than on one node: sync, identities, ephemerals, counts, configuration.
+//! Session and ensemble operations: sync, identities, ephemerals, descendant counts and reconfig.
 //!
-//! Each is one request. It must not know the format of a configuration: that is text for administrators.
+//! Each operation is a single request. The ensemble configuration is treated as opaque text.
 
 use zk_proto::session::{
     EphemeralsResponse, ReconfigRequest, TotalResponse, WatcherTypeRequest, WhoAmIResponse,
@@ -15,32 +15,34 @@ use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Where the ensemble keeps its configuration; not subject to any chroot.
+/// Path of the ensemble configuration node. The chroot does not apply to it.
 pub(crate) const CONFIG_PATH: &str = "/zookeeper/config";
 
-/// One identity of the connection, as the server sees it.
+/// An identity that the server associates with this connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "ClientInfo")]
 pub struct Identity {
-    /// The scheme: `ip`, `digest`, `super`, ….
+    /// The authentication scheme, such as `ip`, `digest` or `super`.
     pub scheme: String,
-    /// The user part: an address, a name; never a password or digest.
+    /// The user name or address. Never contains a password or digest.
     pub user: String,
 }
 
-/// What watches to look for, with [`Client::check_watches`].
+/// The kind of watch that [`Client::check_watches`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WatcherType {
-    /// Those of [`GetChildren::watch`](super::GetChildren::watch).
+    /// Child watches, set by [`GetChildren::watch`](super::GetChildren::watch).
     Children,
-    /// Those of [`GetData::watch`](super::GetData::watch) and [`Exists::watch`](super::Exists::watch).
+    /// Data watches, set by [`GetData::watch`](super::GetData::watch) or
+    /// [`Exists::watch`](super::Exists::watch).
     Data,
-    /// Those of [`Client::watch`]; since 3.9.
+    /// Persistent watches, set by [`Client::watch`]. Requires ZooKeeper 3.9 or later.
     Persistent,
-    /// Those of [`Client::watch`] that are [recursive](super::Watch::recursive); since 3.9.
+    /// Persistent [recursive](super::Watch::recursive) watches, set by [`Client::watch`]. Requires
+    /// ZooKeeper 3.9 or later.
     PersistentRecursive,
-    /// All of them.
+    /// Watches of any kind.
     Any,
 }
 
@@ -57,16 +59,20 @@ impl WatcherType {
 }
 
 impl Client {
-    /// Makes the serving server catch up: reads sent afterwards see at least what was committed when this was sent.
-    /// Await it before the read: joined with it, either may be repeated by itself if the connection is lost between the two.
+    /// Waits for the connected server to catch up with the leader.
+    ///
+    /// Subsequent reads see at least everything that was committed when the sync was sent. Await
+    /// the sync before starting the read. If the two are pipelined and the connection is lost
+    /// between them, either may be retried without the other.
     ///
     /// # Errors
     ///
-    /// A refused path; `NOT_READ_ONLY`; connection errors.
+    /// Returns `NOT_READ_ONLY` on a read-only server. Also fails on an invalid path or a connection
+    /// error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn sync<'p>(&self, path: impl IntoPath<'p>) -> Result<(), Error> {
         let path = ViewPath::new(self, OpCode::SYNC, path.into_path())?;
         Call::read(self, OpCode::SYNC, Some(&path))
@@ -75,18 +81,19 @@ impl Client {
             .map(drop)
     }
 
-    /// The paths of this session's ephemeral nodes that lie at or below `path`, in no particular order.
+    /// Returns the paths of this session's ephemeral nodes at or below `path`, in no particular
+    /// order.
     ///
-    /// The server matches text (`/foo` also finds `/foobar`); here only whole components count. Ephemerals outside of this
-    /// view are left out.
+    /// The server matches by string prefix, so that `/foo` also finds `/foobar`, but this method
+    /// matches whole path components only. Nodes outside this view are omitted.
     ///
     /// # Errors
     ///
-    /// A refused path; connection errors.
+    /// Fails on an invalid path or a connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getEphemerals")]
     pub async fn get_ephemerals<'p>(
         &self,
@@ -108,15 +115,16 @@ impl Client {
         inside.collect()
     }
 
-    /// How many descendants a node has, itself not counted.
+    /// Returns the number of descendants of a node, excluding the node itself.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`, `NO_AUTH`; a refused path; connection errors.
+    /// The server can return `NO_NODE` or `NO_AUTH`. Also fails on an invalid path or a connection
+    /// error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getAllChildrenNumber")]
     pub async fn get_all_children_number<'p>(&self, path: impl IntoPath<'p>) -> Result<i32, Error> {
         let path = ViewPath::new(self, OpCode::GET_ALL_CHILDREN_NUMBER, path.into_path())?;
@@ -125,15 +133,17 @@ impl Client {
         Ok(reply.decode::<TotalResponse>("TotalResponse")?.total_number)
     }
 
-    /// The identities of this connection: its address, and one for each accepted [`add_auth`](Self::add_auth).
+    /// Returns the identities of this connection.
+    ///
+    /// These are its IP address and one identity for each successful [`add_auth`](Self::add_auth).
     ///
     /// # Errors
     ///
-    /// Connection errors; `UNIMPLEMENTED` from servers before 3.7.
+    /// Returns `UNIMPLEMENTED` on servers older than 3.7. Also fails on a connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "whoAmI")]
     pub async fn who_am_i(&self) -> Result<Vec<Identity>, Error> {
         let reply = Call::read(self, OpCode::WHO_AM_I, None)
@@ -151,28 +161,29 @@ impl Client {
             .collect())
     }
 
-    /// The ensemble's configuration, as text. Read from `/zookeeper/config`, whatever the chroot; empty on a standalone
-    /// server.
+    /// Returns the ensemble configuration as text.
+    ///
+    /// Reads `/zookeeper/config`, ignoring any chroot. The data is empty on a standalone server.
     ///
     /// # Errors
     ///
-    /// `NO_AUTH`; connection errors.
+    /// The server can return `NO_AUTH`. Also fails on a connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getConfig")]
     pub async fn get_config(&self) -> Result<NodeData, Error> {
         let path = ViewPath::absolute(CONFIG_PATH);
         let call = Call::read(self, OpCode::GET_DATA, Some(&path));
         let result = call.send(&path.unwatched_request()).await;
-        // No chroot counts here.
+        // The path is absolute, so the missing-chroot hint does not apply.
         NodeData::from_reply(
             &result.map_err(|error| self.add_identity_hint(error).with_method("get_config"))?,
         )
     }
 
-    /// Changes the ensemble's membership; see [`Reconfig`].
+    /// Changes the ensemble's membership. See [`Reconfig`] for the options.
     #[doc(alias = "reconfigure")]
     pub fn reconfig(&self) -> Reconfig<'_> {
         Reconfig {
@@ -184,15 +195,16 @@ impl Client {
         }
     }
 
-    /// Whether the server knows a watch of this kind, of this connection, at exactly this path.
+    /// Returns whether the server has a watch of this kind for this connection at exactly `path`.
     ///
     /// # Errors
     ///
-    /// A refused path; `MARSHALLING_ERROR` for the two persistent kinds from servers before 3.9; connection errors.
+    /// Servers older than 3.9 return `MARSHALLING_ERROR` for the two persistent kinds. Also fails
+    /// on an invalid path or a connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "checkWatches")]
     pub async fn check_watches<'p>(
         &self,
@@ -215,12 +227,13 @@ impl Client {
     }
 }
 
-/// A change of membership being described. From [`Client::reconfig`].
+/// Builder for an ensemble membership change, created by [`Client::reconfig`].
 ///
-/// Either servers join and leave, or the whole membership is replaced. The texts are ZooKeeper's own:
-/// `server.4=host:2888:3888;2181`, several with commas between them; ids alone for those that leave.
+/// A change either adds and removes individual servers or replaces the whole membership. Servers
+/// are given as a comma-separated list in ZooKeeper's syntax, such as
+/// `server.4=host:2888:3888;2181`. Leaving servers are given by id only.
 #[derive(Debug)]
-#[must_use = "a change does nothing until it is awaited"]
+#[must_use = "a reconfig does nothing until it is awaited"]
 #[doc(alias = "ReconfigBuilder")]
 pub struct Reconfig<'a> {
     client: &'a Client,
@@ -231,41 +244,47 @@ pub struct Reconfig<'a> {
 }
 
 impl<'a> Reconfig<'a> {
-    /// Servers that join or change.
+    /// Sets the servers to add or update.
     pub fn joining(mut self, servers: impl Into<String>) -> Self {
         self.joining = Some(servers.into());
         self
     }
 
-    /// Ids of servers that leave.
+    /// Sets the ids of the servers to remove.
     pub fn leaving(mut self, ids: impl Into<String>) -> Self {
         self.leaving = Some(ids.into());
         self
     }
 
-    /// The whole new membership, in place of the two others.
+    /// Sets the complete new membership, as an alternative to [`joining`](Self::joining) and
+    /// [`leaving`](Self::leaving).
     #[doc(alias = "withNewMembers")]
     pub fn members(mut self, servers: impl Into<String>) -> Self {
         self.members = Some(servers.into());
         self
     }
 
-    /// Changes only this version of the configuration (hexadecimal in its text); any, if not given.
+    /// Applies the change only if the current configuration has this version.
+    ///
+    /// The configuration text shows the version in hexadecimal. By default, any version matches.
     pub fn from_config(mut self, version: i64) -> Self {
         self.from_config = version;
         self
     }
 
-    /// Changes the membership; the new configuration is returned.
+    /// Applies the change and returns the new configuration.
     ///
     /// # Errors
     ///
-    /// `RECONFIG_DISABLED` (the server's default), `UNIMPLEMENTED` from a standalone server, `RECONFIG_IN_PROGRESS`,
-    /// `NEW_CONFIG_NO_QUORUM`, `BAD_VERSION`, `BAD_ARGUMENTS`, `NO_AUTH`; connection errors with their outcome.
+    /// Returns `RECONFIG_DISABLED` unless reconfiguration has been enabled on the servers, and
+    /// `UNIMPLEMENTED` on a standalone server. The server can also return `RECONFIG_IN_PROGRESS`,
+    /// `NEW_CONFIG_NO_QUORUM`, `BAD_VERSION`, `BAD_ARGUMENTS` or `NO_AUTH`. After a connection
+    /// error, check [`Error::outcome`].
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the change may be made; [`get_config`](Client::get_config) tells.
+    /// If the future is dropped, the change may or may not be applied. Use
+    /// [`get_config`](Client::get_config) to find out.
     pub async fn send(self) -> Result<NodeData, Error> {
         let text =
             |text: Option<String>| text.map_or_else(zk_proto::jute::Ustring::null, Into::into);

@@ -1,8 +1,9 @@
-//! One request and its repetitions: the only place where operations meet the session.
+//! Request submission and retries: the only interface between operations and the session task.
 //!
-//! A [`Call`] says what is asked, of which node, and whether it may be asked twice; sending it encodes the body once, hands
-//! it to the session, and repeats as the view's policy and the table in [`retry`](crate::retry) allow. Operations know
-//! neither xids nor connections; this file knows no operation.
+//! A [`Call`] holds an opcode, a path and whether the request is safe to retry. Sending it encodes
+//! the body, submits it to the session task, and retries according to the view's policy and the
+//! rules in [`retry`](crate::retry). This keeps xids and connections out of the operations, and
+//! operation-specific logic out of this module.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -25,11 +26,11 @@ use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
 use crate::schema::SchemaAction;
 use crate::view::validate_path;
 
-/// A checked path of a view: as its user writes it, and as the server knows it.
+/// A validated path, available both relative to its view and as the full server path.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewPath<'p> {
     server_path: Cow<'p, str>,
-    /// How much of `server_path` is the view's root.
+    /// Length in bytes of the view's root at the start of `server_path`.
     root_len: usize,
 }
 
@@ -38,7 +39,7 @@ impl<'p> ViewPath<'p> {
         Self::validate(client, op, path, false)
     }
 
-    /// For creates: a sequential one is checked with a digit at its end.
+    /// Validates the path of a create. A sequential path is checked as if a digit were appended.
     pub(crate) fn for_create(
         client: &Client,
         op: OpCode,
@@ -61,7 +62,7 @@ impl<'p> ViewPath<'p> {
         })
     }
 
-    /// A path that is absolute for the server, in whatever view.
+    /// Wraps an absolute server path, bypassing any chroot or namespace.
     pub(crate) fn absolute(path: &'static str) -> Self {
         Self {
             server_path: Cow::Borrowed(path),
@@ -69,7 +70,7 @@ impl<'p> ViewPath<'p> {
         }
     }
 
-    /// Refuses what the view's schemas do not allow.
+    /// Fails if the view's schemas forbid `action` on this path.
     pub(crate) fn check_schema(
         &self,
         client: &Client,
@@ -91,14 +92,14 @@ impl<'p> ViewPath<'p> {
         }
     }
 
-    /// A request that is this path and nothing else.
+    /// Returns a request body that contains only this path.
     pub(crate) fn request(&self) -> PathRequest<'_> {
         PathRequest {
             path: self.server_path().into(),
         }
     }
 
-    /// A read of this path that leaves no watch.
+    /// Returns the request body for reading this path without setting a watch.
     pub(crate) fn unwatched_request(&self) -> PathWatchRequest<'_> {
         PathWatchRequest {
             path: self.server_path().into(),
@@ -107,27 +108,28 @@ impl<'p> ViewPath<'p> {
     }
 }
 
-/// The body of a request that has none.
+/// An empty request body.
 pub(crate) struct NoBody;
 
 impl Encode for NoBody {
     fn encode(&self, _out: &mut BytesMut) {}
 }
 
-/// A request to be sent, maybe several times.
+/// A request that can be sent and retried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
     client: &'a Client,
     op: OpCode,
     path: Option<&'a ViewPath<'a>>,
     retry_when: RetryWhen,
-    /// Whether anything is done that an error has to speak of.
+    /// Whether the request has side effects, so that errors must report the outcome of earlier
+    /// attempts.
     is_write: bool,
     watch: Option<WatchKind>,
 }
 
 impl<'a> Call<'a> {
-    /// A request that may be repeated only while nothing was done.
+    /// Creates a write, which is retried only if it is known not to have been applied.
     pub(crate) fn new(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
             client,
@@ -139,7 +141,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A request that changes nothing.
+    /// Creates a read, which is always safe to retry.
     pub(crate) fn read(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
             retry_when: RetryWhen::Always,
@@ -148,7 +150,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Registers a watch with the reply.
+    /// Registers a watch when the reply arrives.
     pub(crate) fn watch(self, kind: WatchKind) -> Self {
         Self {
             watch: Some(kind),
@@ -160,7 +162,7 @@ impl<'a> Call<'a> {
         Self { retry_when, ..self }
     }
 
-    /// Sends until answered, as the view's retries say.
+    /// Sends the request, retrying according to the view's retry mode.
     pub(crate) fn send<'s, R: Encode + Sync>(self, request: &'s R) -> CallFuture<'a, 's, R>
     where
         'a: 's,
@@ -170,14 +172,14 @@ impl<'a> Call<'a> {
             return self.attempt(None, request);
         }
         let started_at = retries.start_time();
-        // The first attempt is all that most requests need.
+        // Most requests succeed at once, so the retry budget is only created after a failure.
         CallFuture {
             retry_state: Some((self, request, started_at)),
             ..self.attempt(retries.deadline(started_at), request)
         }
     }
 
-    /// The same within the budget of a larger operation.
+    /// Like [`send`](Self::send), but draws on the retry budget of a larger operation.
     pub(crate) async fn send_with_budget<R: Encode + Sync>(
         self,
         budget: &mut RetryBudget,
@@ -189,7 +191,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// After a first attempt that ended with `error`.
+    /// Runs the retry loop after the first attempt has failed with `error`.
     async fn retry<R: Encode + Sync>(
         self,
         budget: &mut RetryBudget,
@@ -209,7 +211,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends once, at most until the budget's deadline.
+    /// Makes a single attempt, bounded by the budget's deadline.
     pub(crate) fn send_once<'s, R: Encode + Sync>(
         &self,
         budget: &RetryBudget,
@@ -229,17 +231,17 @@ impl<'a> Call<'a> {
     where
         'a: 's,
     {
-        // Neither data nor credentials: what is logged of a request is what it is about.
+        // Record only metadata. Node data and credentials must never be logged.
         let span = tracing::debug_span!(
             "zk_request",
             op = %self.op,
             path = self.path.map(ViewPath::client_path),
-            session = tracing::field::Empty,
+            session_id = tracing::field::Empty,
             xid = tracing::field::Empty,
             zxid = tracing::field::Empty,
         );
         let attempt = Attempt::new(self, request);
-        // Where nobody looks and nothing ends it early, a request is no more than its place in the lane.
+        // Fast path: without a span or a deadline, the attempt does not need to be boxed.
         if span.is_disabled() && deadline.is_none() {
             return CallFuture {
                 inner: CallFutureInner::Inline(attempt),
@@ -250,7 +252,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// One attempt with all that most do without: a deadline, a span.
+/// Runs an attempt inside a tracing span and with an optional deadline.
 async fn instrumented_attempt<'a, R: Encode + Sync>(
     attempt: Attempt<'a, '_, R>,
     deadline: Option<Instant>,
@@ -266,11 +268,11 @@ async fn instrumented_attempt<'a, R: Encode + Sync>(
     };
     match &result {
         Ok(Reply { raw, .. }) => {
-            span.record("session", tracing::field::debug(raw.session));
+            span.record("session_id", tracing::field::debug(raw.session));
             span.record("xid", raw.xid.0);
             span.record("zxid", tracing::field::debug(raw.zxid));
         }
-        Err(error) => tracing::debug!(parent: &span, %error, "failed"),
+        Err(error) => tracing::debug!(parent: &span, %error, "request failed"),
     }
     result
 }
@@ -279,11 +281,11 @@ fn owned_client_path(path: Option<&ViewPath<'_>>) -> Option<String> {
     path.map(|path| path.client_path().to_owned())
 }
 
-/// A request under way: the future of [`Call::send`].
-#[must_use = "a request is sent when it is first polled"]
+/// The future returned by [`Call::send`].
+#[must_use = "a request is not sent until it is polled"]
 pub(crate) struct CallFuture<'a, 's, R> {
     inner: CallFutureInner<'a, 's, R>,
-    /// What is sent again if the first attempt fails, and when the call began, if that matters.
+    /// The call, its body and its start time (if tracked), kept in case the first attempt fails.
     retry_state: Option<(Call<'a>, &'s R, Option<Instant>)>,
 }
 
@@ -323,7 +325,7 @@ impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
     }
 }
 
-/// One request on its way to the session's task and back.
+/// A single round trip to the session task.
 struct Attempt<'a, 's, R> {
     call: Call<'a>,
     request: &'s R,
@@ -331,9 +333,9 @@ struct Attempt<'a, 's, R> {
 }
 
 enum AttemptState<'a> {
-    /// Not polled yet.
+    /// Not yet polled.
     New,
-    /// The lane is full. With the number of losses when that was found.
+    /// The request queue is full. Holds the client's loss count as of the first poll.
     AwaitingPermit(BoxFuture<'a, Option<Permit<'a>>>, u64),
     Sent(PendingReply<'a>),
 }
@@ -353,7 +355,8 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
         loss_count: u64,
         waker: &Waker,
     ) -> Result<AttemptState<'a>, Error> {
-        // A watch is known to the session by its path; what else happens at a path, only the caller must know.
+        // The session task only needs the path to register a watch, so other requests skip the
+        // copy.
         let watch = match (self.call.watch, self.call.path) {
             (Some(kind), Some(path)) => Some((kind, path.server_path().to_owned())),
             _ => None,
@@ -418,7 +421,7 @@ impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
                         client, op, path, ..
                     } = self.call;
                     let result = result.unwrap_or_else(|| {
-                        // The runtime was shut down under the task.
+                        // The runtime shut down and dropped the session task.
                         Err(client.closed_error(op, None, Outcome::Unknown))
                     });
                     return Poll::Ready(match result {
@@ -431,7 +434,7 @@ impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
     }
 }
 
-/// An answer without an error.
+/// A successful reply.
 #[derive(Debug)]
 pub(crate) struct Reply<'p> {
     raw: RawReply,
@@ -444,22 +447,22 @@ impl Reply<'_> {
         owned_client_path(self.path)
     }
 
-    /// The zxid in the reply's header.
+    /// Returns the zxid from the reply header.
     pub(crate) fn zxid(&self) -> Zxid {
         self.raw.zxid
     }
 
-    /// The session on which the answer came.
+    /// Returns the session on which the reply arrived.
     pub(crate) fn session(&self) -> SessionId {
         self.raw.session
     }
 
-    /// `OK`; or `NO_NODE` where an exists watch was left for a node that is not there.
+    /// Returns `OK`, or `NO_NODE` if an exists watch was set on a missing node.
     pub(crate) fn code(&self) -> ErrorCode {
         self.raw.code
     }
 
-    /// The watch that came with the reply, and its path as the view shows it.
+    /// Takes the watch registered by this reply, along with its view-relative path.
     pub(crate) fn take_registration(
         &mut self,
         path: &ViewPath<'_>,
@@ -470,18 +473,18 @@ impl Reply<'_> {
             None => Err(Error::protocol(
                 self.op,
                 self.client_path(),
-                "a watch was asked for and none was registered",
+                "the reply did not register the requested watch",
             )),
         }
     }
 
-    /// The body. Bytes behind the record are ignored: newer servers may add fields.
+    /// Decodes the body. Trailing bytes are ignored because newer servers may add fields.
     pub(crate) fn decode<'r, T: Decode<'r>>(&'r self, record: &'static str) -> Result<T, Error> {
         let mut reader = Reader::new(&self.raw.body, record);
         T::decode(&mut reader).map_err(|error| Error::decode(self.op, self.client_path(), error))
     }
 
-    /// A path that the server sent, checked.
+    /// Validates a path received from the server.
     pub(crate) fn checked_path(&self, path: &str) -> Result<ZPathBuf, Error> {
         ZPathBuf::new(path).map_err(|_| {
             Error::protocol(

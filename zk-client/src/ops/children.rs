@@ -1,6 +1,7 @@
-//! Listing a node's children.
+//! The `getChildren` operation.
 //!
-//! One request; what a watch adds is in `watch`. It must not know what names mean: recipes parse them.
+//! The variant that sets a watch is in `watch`. Child names are returned as is; parsing them is
+//! left to the recipes.
 
 use std::borrow::Cow;
 
@@ -14,11 +15,11 @@ use super::watch::WatchedGetChildren;
 use crate::client::Client;
 use crate::error::Error;
 
-/// The names of a node's children and the node's metadata, as of one moment.
+/// A node's child names and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Children {
-    /// Names relative to the node, in the order the server gave: none in particular.
+    /// The child names, relative to the parent and in no particular order.
     pub names: Vec<String>,
     /// The parent's metadata.
     pub stat: Stat,
@@ -36,12 +37,12 @@ impl Children {
     }
 }
 
-/// The names alone.
+/// Decodes a `getChildren2` reply, discarding the `Stat`.
 pub(super) fn decode_names(reply: &Reply<'_>) -> Result<Vec<String>, Error> {
     Children::from_reply(reply).map(|children| children.names)
 }
 
-/// Lists a node's children. From [`Client::get_children`].
+/// Builder for listing a node's children, created by [`Client::get_children`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -70,22 +71,24 @@ impl<'a> GetChildren<'a> {
         Self { client, path }
     }
 
-    /// Leaves a one-shot watch, which fires when a child comes or goes, or the node itself is deleted. A node that is not
-    /// there gets none.
+    /// Sets a one-shot watch that fires when a child is created or deleted, or the node is deleted.
+    ///
+    /// No watch is set if the node does not exist.
     #[doc(alias("usingWatcher", "watched", "ChildrenWatch"))]
     pub fn watch(self) -> WatchedGetChildren<'a> {
         WatchedGetChildren::new(self.client, self.path)
     }
 
-    /// The children's names and the node's metadata.
+    /// Returns the child names and the node's metadata.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`, `NO_AUTH`; a refused path; connection errors.
+    /// The server can return `NO_NODE` or `NO_AUTH`. Also fails on an invalid path or a connection
+    /// error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn send(self) -> Result<Children, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         let call = Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path));

@@ -1,8 +1,9 @@
-//! `create`: the builder, and what it takes to be sure of one node when replies get lost and parents vanish.
+//! The `create` operation, including recovery from lost replies and missing parents.
 //!
-//! One logical create may need several requests: the search for a node made by an attempt that was never answered
-//! (protection), missing parents, the create itself. All share one retry budget. The order in which they follow each
-//! other is here; names are in `protected`, parents in `parents`, kinds in `create_options`. It must not know recipes.
+//! One logical create can take several requests: searching for a protected node after a lost reply,
+//! creating missing parents, and the create itself. This module sequences them under a single retry
+//! budget. Protected names are in `protected`, parent creation is in `parents`, and option
+//! validation is in `create_options`.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -23,20 +24,26 @@ use crate::reaper::queue::{CleanupGuard, Job};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
 use crate::schema::SchemaAction;
 
-/// A node that was created.
+/// The result of a successful create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "storingStatIn")]
 pub struct Created {
-    /// The node's path as this view sees it: with its protected prefix and its sequence number, if it has them.
+    /// The node's path relative to the view, including any protection prefix and sequence number.
     pub path: ZPathBuf,
-    /// The new node's metadata. `czxid` is a fencing number: it grows with each create.
+    /// The node's metadata. `czxid` increases with every create, so it can serve as a fencing
+    /// token.
     pub stat: Stat,
-    /// The transaction that made it, which is `stat.czxid`; with [`or_set_data`](Create::or_set_data) the one that set its data.
+    /// The zxid of the write.
+    ///
+    /// This is `stat.czxid`, or `stat.mzxid` if [`or_set_data`](Create::or_set_data) updated an
+    /// existing node.
     pub zxid: Zxid,
 }
 
-/// A create being described. From [`Client::create`]; await it, or call [`send`](Self::send).
+/// Builder for creating a node, returned by [`Client::create`].
+///
+/// Await it directly or call [`send`](Self::send).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -46,13 +53,13 @@ pub struct Created {
 /// use zk_client::CreateMode;
 ///
 /// client.create("/config", "v1").await?;
-/// let mine = client
+/// let lock = client
 ///     .create("/locks/a/lock-", client.default_data())
 ///     .mode(CreateMode::EphemeralSequential)
 ///     .with_container_parents()
 ///     .protected()
 ///     .await?;
-/// assert!(mine.path.as_str().ends_with("-lock-0000000000"));
+/// assert!(lock.path.as_str().ends_with("-lock-0000000000"));
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -85,29 +92,35 @@ impl<'a> Create<'a> {
         }
     }
 
-    /// The kind of node; persistent unless said otherwise.
+    /// Sets the create mode. Defaults to persistent.
     #[doc(alias = "withMode")]
     pub fn mode(mut self, mode: CreateMode) -> Self {
         self.options.set_mode(mode);
         self
     }
 
-    /// How long a node of a TTL mode may stay unchanged and childless: 1 ms to 2^40 - 1 ms. Refused with other modes; a
-    /// TTL mode without it is refused too.
+    /// Sets how long a TTL node may remain unmodified and childless before the server deletes it.
+    ///
+    /// The TTL must be between 1 ms and 2^40 - 1 ms. It is required with the TTL modes and rejected
+    /// with all others.
     #[doc(alias = "withTtl")]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.set_ttl(ttl);
         self
     }
 
-    /// The access list instead of the [view's](Client::with_acl), or of "anyone may do anything".
+    /// Sets the node's ACL.
+    ///
+    /// Defaults to the [view's ACL](Client::with_acl), or to an open ACL if the view has none.
     #[doc(alias = "withACL")]
     pub fn acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
         self.options.set_acl(acl.into());
         self
     }
 
-    /// Creates missing ancestors as persistent nodes (not those of the connect string's chroot).
+    /// Creates missing ancestors as persistent nodes.
+    ///
+    /// The chroot from the connect string is never created.
     #[doc(alias(
         "creatingParentsIfNeeded",
         "makepath",
@@ -120,49 +133,61 @@ impl<'a> Create<'a> {
         self
     }
 
-    /// Creates missing ancestors as containers, which the server removes some time after their last child went. Should one
-    /// vanish again before the node itself is made, both are made again.
+    /// Creates missing ancestors as container nodes.
+    ///
+    /// The server removes a container some time after its last child is deleted. If that happens
+    /// before the node itself is created, the ancestors are recreated and the create is retried.
     #[doc(alias("creatingParentContainersIfNeeded", "createContainers"))]
     pub fn with_container_parents(mut self) -> Self {
         self.parents = Some(CreateMode::Container);
         self
     }
 
-    /// The access list of created ancestors; without it they have the [view's](Client::with_acl), or anyone may do anything with
-    /// them.
+    /// Sets the ACL of any ancestors that are created.
+    ///
+    /// Defaults to the [view's ACL](Client::with_acl), or to an open ACL if the view has none.
     pub fn parents_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
         self.parents_acl = Some(acl.into());
         self
     }
 
-    /// Puts `_c_<uuid>-` before the node's name, so that the node is found again should the reply get lost.
+    /// Prefixes the node's name with `_c_<uuid>-` so that the node can be found if the reply is
+    /// lost.
     ///
-    /// An ephemeral node counts as found only if the current session owns it. Where the create is given up with an unknown
-    /// outcome, or its future is dropped, a background worker of the client looks for the node and deletes it.
+    /// An ephemeral node found this way is accepted only if the current session owns it. If the
+    /// create fails with an unknown outcome or its future is dropped, the client's background
+    /// worker looks for the node and deletes it.
     #[doc(alias = "withProtection")]
     pub fn protected(self) -> Self {
         self.protected_with(protected::random_id())
     }
 
-    /// As [`protected`](Self::protected) with a UUID of the caller's, which must be used for one logical create only. If the session ends
-    /// in the middle, the node of the next one gets another UUID of the same version.
+    /// Like [`protected`](Self::protected), but uses the given UUID.
+    ///
+    /// The UUID must be used for only one logical create. If the session expires during the create,
+    /// the node created in the next session may get a new UUID with the same UUID version.
     pub fn protected_with(mut self, id: Uuid) -> Self {
         self.protection = Some(id);
         self
     }
 
-    /// Recognises our own node when a repeat finds it there: `NODE_EXISTS` after an attempt of unknown outcome is success if
-    /// the node has version 0, our bytes and (if ephemeral) our session as owner. Not for sequential modes.
+    /// Makes the create safe to retry after an attempt with an unknown outcome.
+    ///
+    /// If the retry fails with `NODE_EXISTS`, the client reads the node. The create succeeds if the
+    /// node has version 0, holds the same data and, if ephemeral, is owned by this session. Cannot
+    /// be used with sequential modes.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self
     }
 
-    /// Sets the data of the node, whatever its version, if it exists already. Its mode and access list stay as they are. Not with a
-    /// sequential mode or protection, which always make a new node.
+    /// Sets the node's data if it already exists, regardless of its version.
     ///
-    /// An attempt whose answer is lost is looked up, and repeated if it was not done. The outcome stays unknown only if others have written the node
-    /// meanwhile, so that nobody can tell.
+    /// An existing node keeps its mode and ACL. Cannot be combined with a sequential mode or with
+    /// protection, since both always create a new node.
+    ///
+    /// If a reply is lost, the client reads the node and retries if the write was not applied. The
+    /// outcome remains unknown only if writes by other clients make that impossible to determine.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -184,13 +209,15 @@ impl<'a> Create<'a> {
     ///
     /// # Errors
     ///
-    /// The server's code (`NODE_EXISTS`, `NO_NODE` for a missing parent, `NO_AUTH`, `NO_CHILDREN_FOR_EPHEMERALS`, …); refusals
-    /// before anything was sent (path, TTL, access list); connection errors with their outcome.
+    /// Server errors include `NODE_EXISTS`, `NO_NODE` (the parent is missing), `NO_AUTH` and
+    /// `NO_CHILDREN_FOR_EPHEMERALS`. An invalid path, TTL or ACL is rejected before sending. After
+    /// a connection error, check [`Error::outcome`].
     ///
     /// # Cancellation
     ///
-    /// With protection: *safe*, the node is looked for and deleted in the background. Without: *unknown outcome*, the node
-    /// may be there; a plain one can be read, a sequential one cannot be told from others.
+    /// Cancel safe if [protected](Self::protected): the node is found and deleted in the
+    /// background. Otherwise, the node may or may not be created. A non-sequential node can be
+    /// looked up by its path, but a sequential one cannot be distinguished from its siblings.
     #[doc(alias = "forPath")]
     pub async fn send(self) -> Result<Created, Error> {
         if self.or_set_data {
@@ -200,7 +227,10 @@ impl<'a> Create<'a> {
         }
     }
 
-    /// Looks first what is there: only then an attempt of our own that was not answered can be told from what others do.
+    /// Implements `or_set_data`.
+    ///
+    /// Reads the node's version first, so that after a lost reply our own write can be
+    /// distinguished from writes by other clients.
     async fn create_or_set(&self) -> Result<Created, Error> {
         CreateOperation::new(self)?;
         let (client, path) = (self.client, &*self.path);
@@ -208,7 +238,7 @@ impl<'a> Create<'a> {
         loop {
             let existing = match client.exists(path).await {
                 Ok(existing) => existing,
-                // Whoever may not look may write all the same.
+                // A client without the READ permission may still be allowed to write.
                 Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Some(Stat {
                     version: ANY_VERSION,
                     ..Stat::default()
@@ -216,7 +246,8 @@ impl<'a> Create<'a> {
                 Err(error) => return Err(error),
             };
             if let Some(existing) = existing {
-                // Whoever waited until nobody else writes might wait for ever.
+                // Fall back to an unconditional write so that concurrent writers cannot starve this
+                // one.
                 let version = match conflicts < MAX_ROUNDS {
                     true => existing.version,
                     false => ANY_VERSION,
@@ -236,7 +267,8 @@ impl<'a> Create<'a> {
                         });
                     }
                     Err(error) if error.is_bad_version() => {
-                        // The next version is of somebody else, and so ours was not written, and cannot be any more.
+                        // If another client wrote the very next version, our write was not applied
+                        // and no longer can be.
                         let is_next = |current: Stat| {
                             (current.czxid, current.version)
                                 == (existing.czxid, existing.version.wrapping_add(1))
@@ -249,7 +281,7 @@ impl<'a> Create<'a> {
                         conflicts += 1;
                         continue;
                     }
-                    // Deleted since: there is none again.
+                    // The node was deleted in the meantime, so create it.
                     Err(error) if error.is_no_node() && error.outcome() == Outcome::NotDone => {}
                     Err(error) => return Err(error),
                 }
@@ -292,35 +324,43 @@ impl<'a> Create<'a> {
 
 into_future!(Create => Created);
 
-/// Why a create with options that contradict each other is refused.
+/// An invalid combination of create options.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum OptionConflict {
-    #[error("a sequential create cannot recognise its own node by its path: use protection")]
+    #[error(
+        "idempotent() cannot be used with a sequential mode because the node's path is not known \
+         in advance; use protected() instead"
+    )]
     IdempotentSequential,
-    #[error("a sequential or protected create always makes a new node: or_set_data() cannot apply")]
+    #[error(
+        "or_set_data() cannot be used with a sequential or protected create, which always creates \
+         a new node"
+    )]
     OrSetDataWithUniqueName,
 }
 
-/// How often a create makes its parents (and an idempotent one reads a vanished node) before it reports what it sees.
+/// Limit on recovery rounds after races with other clients, such as recreating deleted parents or
+/// rechecking a node that disappeared.
 const MAX_ROUNDS: u32 = 8;
 
 enum Step {
     Created(Created),
-    /// Something was put right; the next attempt is free.
+    /// The cause of the failure is gone, so try again without spending a retry.
     Continue,
 }
 
-/// One create as its caller means it, over all its attempts.
+/// The state of one logical create across all of its attempts.
 struct CreateOperation<'b> {
     builder: &'b Create<'b>,
     options: CheckedOptions<'b>,
-    /// As the server is to have them.
+    /// The data as stored on the server, after any compression.
     data: Bytes,
-    /// The UUID of the next attempt. Replaced when a node of an earlier session wears it.
+    /// The protection UUID for the next attempt. Replaced if a node from an earlier session has it.
     id: Option<Uuid>,
-    /// An attempt may have made the node: nothing else is done before that is known.
+    /// Whether an earlier attempt may have created the node. A protected create resolves this
+    /// before trying again.
     maybe_applied: bool,
-    /// Cleans up if this value is dropped while a protected node may be there.
+    /// Deletes the protected node if the operation is dropped while that node may exist.
     cleanup: Option<CleanupGuard>,
     rounds: u32,
 }
@@ -378,12 +418,12 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
-    /// Whether a node that is in the way may be our own.
+    /// Returns whether `NODE_EXISTS` on a retry should be checked against our own earlier attempt.
     fn is_idempotent(&self) -> bool {
         self.builder.idempotent || self.builder.or_set_data
     }
 
-    /// The parent, as the view sees it.
+    /// Returns the view-relative path of the parent.
     fn parent(&self) -> &str {
         match self.builder.path.rsplit_once('/') {
             Some(("", _)) | None => "/",
@@ -397,13 +437,13 @@ impl<'b> CreateOperation<'b> {
         [parent, "/", &prefix, name].concat()
     }
 
-    /// The next request that brings the create forward.
+    /// Makes one attempt, first searching for a protected node if an earlier reply was lost.
     async fn step(&mut self, budget: &mut RetryBudget) -> Result<Step, Error> {
         if let (true, Some(id)) = (self.maybe_applied, self.id) {
             if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }
-            // Whatever became of the earlier attempts, no node of theirs is or will be there.
+            // No earlier attempt left a usable node, and none can still be applied.
             self.maybe_applied = false;
         }
         let was_maybe_applied = self.maybe_applied;
@@ -415,8 +455,8 @@ impl<'b> CreateOperation<'b> {
             target_path.into(),
             self.builder.options.mode(),
         )?;
-        // One ticket for all attempts under one UUID: a second one would let go of the first, and the worker would then delete
-        // the node that a later attempt makes.
+        // Use one guard for all attempts with the same UUID. Replacing it would drop the old guard,
+        // and the worker would then delete the node that a later attempt creates.
         if let (Some(id), None) = (self.id, &self.cleanup) {
             let parent = client
                 .view()
@@ -428,7 +468,7 @@ impl<'b> CreateOperation<'b> {
                     .cleanup_guard(Job::delete_protected(parent, id)),
             );
         }
-        // Armed before the request leaves: from here on a dropped future may leave a node behind.
+        // The guard must be armed by now, because dropping the future from here on can leak a node.
         let result = Call::new(client, self.options.opcode(), Some(&path))
             .send_once(
                 budget,
@@ -475,7 +515,7 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
-    /// Looks for a node that an unanswered attempt of ours made.
+    /// Searches for a protected node created by an attempt whose reply was lost.
     async fn find_protected(
         &mut self,
         budget: &RetryBudget,
@@ -483,7 +523,7 @@ impl<'b> CreateOperation<'b> {
     ) -> Result<Option<Created>, Error> {
         let client = self.builder.client;
         let parent = ViewPath::new(client, OpCode::GET_CHILDREN2, self.parent().into())?;
-        // A create that the session's former server still passed on is committed before this sync is answered.
+        // Sync first, so that any create forwarded by the previous server is committed and visible.
         Call::read(client, OpCode::SYNC, Some(&parent))
             .send_once(budget, &parent.request())
             .await?;
@@ -510,12 +550,13 @@ impl<'b> CreateOperation<'b> {
         };
         let StatResponse { stat } = reply.decode("StatResponse")?;
         if self.builder.options.mode().is_ephemeral() && stat.ephemeral_owner != reply.session() {
-            // Made by a session of ours that is over: the node is about to vanish. Help it, and start afresh.
+            // The node belongs to an expired session of this client and is about to disappear.
+            // Delete it and start over with a new UUID.
             client
                 .reaper()
                 .push(Job::delete_unique(node.server_path().to_owned()));
             self.id = Some(protected::regenerate_id(id));
-            // Whatever else wears the old UUID is the worker's.
+            // Dropping the guard makes the worker delete any other node with the old UUID.
             self.cleanup = None;
             return Ok(None);
         }
@@ -526,7 +567,7 @@ impl<'b> CreateOperation<'b> {
         }))
     }
 
-    /// Whether the node that is there is the one that an unanswered attempt of ours made.
+    /// Checks whether the existing node was created by an attempt whose reply was lost.
     async fn check_own_node(
         &self,
         budget: &RetryBudget,
@@ -538,7 +579,7 @@ impl<'b> CreateOperation<'b> {
             .await
         {
             Ok(reply) => reply,
-            // Deleted since: then it is not there, and may be created.
+            // The node was deleted in the meantime, so the create can be tried again.
             Err(error) if error.is_no_node() => return Ok(Step::Continue),
             Err(error) => return Err(error),
         };
@@ -561,15 +602,18 @@ impl<'b> CreateOperation<'b> {
         Err(node_exists)
     }
 
-    /// Nothing of ours is left behind, or the caller is told of it.
+    /// Cancels the cleanup, because no node was created or the node is being returned to the
+    /// caller.
     fn disarm_cleanup(&mut self) {
         if let Some(cleanup) = self.cleanup.take() {
             cleanup.disarm();
         }
     }
 
-    /// The last word. A node that may be there is left to the ticket, and the error says so even if the last request
-    /// was only the search for it.
+    /// Returns the error to report, leaving any protected node to the cleanup guard.
+    ///
+    /// The outcome is unknown if any attempt may have created the node, even if the request that
+    /// failed last was only the search for it.
     fn into_final_error(self, error: Error) -> Error {
         if self.maybe_applied {
             error.with_outcome(Outcome::Unknown)

@@ -1,8 +1,7 @@
-//! What a create can be told beside path and data: kind, time to live, access list; and what of it makes no request.
+//! Create options (mode, TTL and ACL) and their validation, shared by `create` and `multi`.
 //!
-//! Pure values with one check, shared by `create` and `multi`. Which opcode carries which kind is decided here, so that a
-//! TTL opcode with another kind's flags (which can stop an Apache server for good) cannot be written down. It must not know
-//! a client.
+//! The opcode is derived from the mode here, which makes it impossible to build a TTL request with
+//! the flags of a non-TTL mode. Such a request can permanently halt an Apache server.
 
 use std::time::Duration;
 
@@ -12,12 +11,12 @@ use zk_proto::jute::Ustring;
 use zk_proto::session::{CreateRequest, CreateTtlRequest, MultiOp};
 use zk_proto::{Acl, CreateMode, OpCode};
 
-/// Kind, time to live and access list of a node to be made.
+/// The mode, TTL and ACL of a node to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CreateOptions {
     mode: CreateMode,
     ttl: Option<Duration>,
-    /// `None`: that of the view.
+    /// `None` uses the view's ACL.
     acl: Option<Vec<Acl>>,
 }
 
@@ -32,33 +31,34 @@ impl From<CreateMode> for CreateOptions {
 }
 
 impl Default for CreateOptions {
-    /// A persistent node, open to everyone unless the [view](crate::Client::with_acl) says otherwise, as Curator's default.
+    /// Returns Curator's defaults: a persistent node with an open ACL, unless the
+    /// [view](crate::Client::with_acl) sets one.
     fn default() -> Self {
         Self::from(CreateMode::Persistent)
     }
 }
 
-/// Why a create was refused before it was sent.
+/// Invalid create options, detected before the request is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CreateOptionsError {
-    /// A TTL was given for a kind that has none.
+    /// A TTL was set for a non-TTL mode.
     #[error(
-        "a time to live needs mode() with CreateMode::PersistentWithTtl or PersistentSequentialWithTtl"
+        "a TTL requires a TTL mode; call mode() with CreateMode::PersistentWithTtl or \
+         PersistentSequentialWithTtl"
     )]
     TtlWithoutTtlMode,
-    /// A TTL mode without a TTL.
-    #[error("a TTL mode needs a time to live: call ttl()")]
+    /// A TTL mode was selected without a TTL.
+    #[error("the create mode requires a TTL; set one with ttl()")]
     TtlMissing,
-    /// The TTL is not in 1 ms ..= 2^40 - 1 ms (about 34.8 years).
-    #[error("a time to live must be between 1 ms and 2^40 - 1 ms")]
+    /// The TTL is outside the range of 1 ms to 2^40 - 1 ms (about 34.8 years).
+    #[error("the TTL must be between 1 ms and 2^40 - 1 ms")]
     TtlOutOfRange,
-    /// The access list is empty: nobody could ever use the node, and every server refuses it.
-    #[error("the access list is empty")]
+    /// The ACL is empty. Servers reject this because it would make the node inaccessible.
+    #[error("the ACL must not be empty")]
     AclEmpty,
 }
 
 impl CreateOptions {
-    /// The kind of the node.
     pub(crate) fn mode(&self) -> CreateMode {
         self.mode
     }
@@ -67,7 +67,7 @@ impl CreateOptions {
         self.mode = mode;
     }
 
-    /// Whole milliseconds; a rest is rounded up.
+    /// Sets the TTL, which is rounded up to whole milliseconds when sent.
     pub(crate) fn set_ttl(&mut self, ttl: Duration) {
         self.ttl = Some(ttl);
     }
@@ -76,7 +76,7 @@ impl CreateOptions {
         self.acl = Some(acl);
     }
 
-    /// `acl` is the view's.
+    /// Validates the options, using `view_acl` if no ACL was set explicitly.
     pub(crate) fn check(
         &self,
         view_acl: Option<&[Acl]>,
@@ -102,7 +102,7 @@ impl CreateOptions {
     }
 }
 
-/// Options that passed the check: the only thing that can be encoded.
+/// Validated options. A create request can only be built from this type.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedOptions<'a> {
     options: &'a CreateOptions,
@@ -111,12 +111,12 @@ pub(crate) struct CheckedOptions<'a> {
 }
 
 impl CheckedOptions<'_> {
-    /// `create2` for what has no opcode of its own: it answers with the Stat.
+    /// Returns the opcode for the mode. Plain modes use `create2`, whose reply includes the `Stat`.
     pub(crate) fn opcode(&self) -> OpCode {
         self.request(Ustring::null(), Bytes::new()).op()
     }
 
-    /// The request that goes with [`opcode`](Self::opcode), also as an operation of a multi.
+    /// Builds the request body for [`opcode`](Self::opcode), which can also be part of a multi.
     pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Bytes) -> MultiOp<'p> {
         let (data, acl, flags) = (
             Some(data),
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(
             with(Duration::from_nanos(1)),
             Ok(OpCode::CREATE_TTL),
-            "rounded up to 1 ms"
+            "a sub-millisecond TTL should be rounded up to 1 ms"
         );
         assert_eq!(with(MS * ((1u64 << 31) as u32)), Ok(OpCode::CREATE_TTL));
         assert_eq!(

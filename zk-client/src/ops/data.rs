@@ -1,7 +1,6 @@
-//! Reading and writing one node's data: `exists`, `getData`, `setData`.
+//! The `exists`, `getData` and `setData` operations.
 //!
-//! Small builders over one request each. What a watch adds to the reads is in `watch`. It must not know retry rules
-//! beyond saying what may be asked twice.
+//! The variants that set a watch are in `watch`.
 
 use std::borrow::Cow;
 
@@ -19,13 +18,14 @@ use crate::error::{Error, ErrorKind, Outcome};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
 use crate::schema::SchemaAction;
 
-/// A node's data and metadata, as of one moment.
+/// A node's data and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeData {
-    /// The bytes; shares the memory of the received frame. A node without data (null) reads as empty.
+    /// The node's data, which shares memory with the received frame. Null data is returned as
+    /// empty.
     pub data: Bytes,
-    /// The metadata.
+    /// The node's metadata.
     pub stat: Stat,
 }
 
@@ -38,7 +38,7 @@ impl NodeData {
         })
     }
 
-    /// As the view of `client` shows its data.
+    /// Decompresses the data if the client's view uses gzip.
     pub(super) fn decoded_for(mut self, client: &Client, path: &str) -> Result<Self, Error> {
         let data = client.view().decode_data(self.data);
         self.data = data.map_err(|reason| {
@@ -49,7 +49,7 @@ impl NodeData {
     }
 }
 
-/// Asks whether a node is there. From [`Client::exists`].
+/// Builder for checking whether a node exists, created by [`Client::exists`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -61,7 +61,7 @@ impl NodeData {
 ///
 /// client.create("/config", "on").await?;
 /// changed.await; // the node was created
-/// let stat = client.exists("/config").await?.expect("it exists");
+/// let stat = client.exists("/config").await?.expect("the node was just created");
 /// assert_eq!(stat.version, 0);
 /// # Ok(()) }
 /// ```
@@ -78,22 +78,25 @@ impl<'a> Exists<'a> {
         Self { client, path }
     }
 
-    /// Leaves a one-shot watch: it fires when the node is created, deleted or its data set. Where the node may never come
-    /// (again), prefer `get_data(..).watch()`, which leaves none for an absent node.
+    /// Sets a one-shot watch that fires when the node is created or deleted, or its data is set.
+    ///
+    /// The watch is set even if the node does not exist. If the node might never be created, prefer
+    /// `get_data(..).watch()`, which sets no watch on a missing node.
     #[doc(alias("usingWatcher", "watched"))]
     pub fn watch(self) -> WatchedExists<'a> {
         WatchedExists::new(self.client, self.path)
     }
 
-    /// The node's metadata; `None` if there is no node.
+    /// Returns the node's metadata, or `None` if the node does not exist.
     ///
     /// # Errors
     ///
-    /// A refused path; `NO_AUTH` (servers from 3.8.4 and 3.9.2); connection errors.
+    /// Servers since 3.8.4 and 3.9.2 can return `NO_AUTH`. Also fails on an invalid path or a
+    /// connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn send(self) -> Result<Option<Stat>, Error> {
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         match Call::read(self.client, OpCode::EXISTS, Some(&path))
@@ -109,7 +112,7 @@ impl<'a> Exists<'a> {
 
 into_future!(Exists => Option<Stat>);
 
-/// Reads a node. From [`Client::get_data`].
+/// Builder for reading a node's data, created by [`Client::get_data`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -138,21 +141,24 @@ impl<'a> GetData<'a> {
         Self { client, path }
     }
 
-    /// Leaves a one-shot watch, which fires when the data is set or the node deleted. A node that is not there gets none.
+    /// Sets a one-shot watch that fires when the node's data is set or the node is deleted.
+    ///
+    /// No watch is set if the node does not exist.
     #[doc(alias("usingWatcher", "watched", "DataWatch"))]
     pub fn watch(self) -> WatchedGetData<'a> {
         WatchedGetData::new(self.client, self.path)
     }
 
-    /// The node's data and metadata.
+    /// Returns the node's data and metadata.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`, `NO_AUTH`; a refused path; connection errors.
+    /// The server can return `NO_NODE` or `NO_AUTH`. Also fails on an invalid path or a connection
+    /// error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn send(self) -> Result<NodeData, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         let call = Call::read(self.client, OpCode::GET_DATA, Some(&path));
@@ -166,7 +172,7 @@ impl<'a> GetData<'a> {
 
 into_future!(GetData => NodeData);
 
-/// Replaces a node's data. From [`Client::set_data`].
+/// Builder for replacing a node's data, created by [`Client::set_data`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -175,7 +181,7 @@ into_future!(GetData => NodeData);
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # client.create("/counter", "7").await?;
 /// let node = client.get_data("/counter").await?;
-/// // Fails with `BAD_VERSION` if another client has set the data since.
+/// // Fails with `BAD_VERSION` if another client has written to the node since the read.
 /// let stat = client.set_data("/counter", "8").version(node.stat.version).await?;
 /// assert_eq!(stat.version, node.stat.version + 1);
 /// # Ok(()) }
@@ -202,30 +208,37 @@ impl<'a> SetData<'a> {
         }
     }
 
-    /// Sets the data only if this is the node's version; -1 is any.
+    /// Sets the data only if the node has this version. -1 matches any version.
     #[doc(alias = "withVersion")]
     pub fn version(mut self, version: i32) -> Self {
         self.version = version;
         self
     }
 
-    /// Allows a repeat after an attempt of unknown outcome, and recognises our own write when the repeat meets it:
-    /// `BAD_VERSION` is success if the node holds our bytes at the version after the expected one. Only for bytes that no
-    /// other client writes: equal bytes of another's count as ours. Without a version, a repeat may undo a later write.
+    /// Allows a retry after an attempt with an unknown outcome.
+    ///
+    /// If the retry fails with `BAD_VERSION`, the client reads the node. The write succeeds if the
+    /// node holds the same data at the expected version plus one.
+    ///
+    /// Use this only for data that no other client writes, because an identical write by another
+    /// client is mistaken for this one. Without a [`version`](Self::version), a retry can overwrite
+    /// a later write.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self
     }
 
-    /// Replaces the data; the metadata afterwards is returned.
+    /// Replaces the data and returns the node's updated metadata.
     ///
     /// # Errors
     ///
-    /// `NO_NODE`, `BAD_VERSION`, `NO_AUTH`, `QUOTA_EXCEEDED`; a refused path; connection errors with their outcome.
+    /// The server can return `NO_NODE`, `BAD_VERSION`, `NO_AUTH` or `QUOTA_EXCEEDED`. An invalid
+    /// path is rejected before sending. After a connection error, check [`Error::outcome`].
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the write may be executed. A read of the version tells, if nobody else writes.
+    /// If the future is dropped, the write may or may not be applied. If there are no other
+    /// writers, the node's version shows whether it was.
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
         let mut budget = self.client.retry_budget();
@@ -268,7 +281,7 @@ impl<'a> SetData<'a> {
         }
     }
 
-    /// Whether the version that is in the way is our own write.
+    /// Checks whether `BAD_VERSION` was caused by an earlier attempt of this same write.
     async fn check_own_write(
         &self,
         path: &ViewPath<'_>,
@@ -286,7 +299,7 @@ impl<'a> SetData<'a> {
         if node.stat.version == self.version.wrapping_add(1) && node.data == data {
             return Ok(node.stat);
         }
-        // Ours may have been overwritten since; nobody can tell.
+        // Our write may have been applied and then overwritten, so the outcome is unknown.
         Err(bad_version
             .with_expected_version(self.version)
             .with_outcome(Outcome::Unknown))

@@ -1,7 +1,7 @@
-//! `delete`: one node or a subtree, once or whatever it takes.
+//! The `delete` operation, including recursive and guaranteed deletes.
 //!
-//! All ways share the version check; they differ in what happens after `NOT_EMPTY` and after a lost connection. It
-//! must not know why a node is deleted; the background worker of guaranteed deletes is `reaper`.
+//! All variants share the version check and differ in how they handle `NOT_EMPTY` and connection
+//! loss. Guaranteed deletes are completed by the background worker in `reaper`.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -21,13 +21,17 @@ use crate::reaper::queue::{Job, is_retryable};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
 use crate::schema::SchemaAction;
 
-/// How often a recursive delete starts again because others put new children in, before it reports `NOT_EMPTY`.
+/// How many times a recursive delete restarts because of newly created children before it fails
+/// with `NOT_EMPTY`.
 const MAX_RECURSIVE_PASSES: u32 = 16;
-/// How many nodes one transaction of a recursive delete removes, and how many bytes of paths: far below the frame limit that servers have by default.
+/// Limits on the nodes and path bytes in one transaction of a recursive delete. They keep the
+/// request well below the default `jute.maxbuffer`.
 const DEFAULT_BATCH_NODES: usize = 256;
 const MAX_BATCH_BYTES: usize = 128 * 1024;
 
-/// A delete being described. From [`Client::delete`]; await it, or call [`send`](Self::send).
+/// Builder for deleting a node, created by [`Client::delete`].
+///
+/// Await it directly or call [`send`](Self::send).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -57,14 +61,16 @@ pub struct Delete<'a> {
     unique_name: bool,
 }
 
-/// The czxid of the node to delete, once it is known. Shared by all attempts, including the
-/// background worker's, so that a retry spares a node that was created at the same path since.
+/// The czxid of the node to delete, once it is known.
+///
+/// All attempts share it, including the background worker's, so that a retry does not delete a node
+/// that has since been recreated at the same path.
 pub(crate) type NodeIdentity = Arc<OnceLock<Zxid>>;
 
-/// Why a delete was refused before it was sent.
+/// An invalid delete, detected before the request is sent.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum InvalidDelete {
-    #[error("the root cannot be deleted")]
+    #[error("the root node cannot be deleted")]
     Root,
 }
 
@@ -84,21 +90,22 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Deletes only this version of the node; -1 is any.
+    /// Deletes the node only if it has this version. -1 matches any version.
     #[doc(alias = "withVersion")]
     pub fn version(mut self, version: i32) -> Self {
         self.version = version;
         self
     }
 
-    /// A node that is not there is success.
+    /// Treats a missing node as success.
     pub fn quietly(mut self) -> Self {
         self.quietly = true;
         self
     }
 
-    /// Deletes the node only if this is its [`czxid`](zk_proto::Stat::czxid). Another node at the
-    /// path is reported as `NoNode`.
+    /// Deletes the node only if it has this [`czxid`](zk_proto::Stat::czxid).
+    ///
+    /// If the path holds a different node, the delete fails with `NO_NODE`.
     ///
     /// ZooKeeper cannot check this atomically, so every attempt syncs and reads the node first. A
     /// node that replaces it between that read and the delete is still deleted, and so is a node
@@ -113,14 +120,17 @@ impl<'a> Delete<'a> {
     }
 
     /// Declares that no other node will ever have this path, for example because it contains a
-    /// UUID. [Idempotent](Self::idempotent) and [guaranteed](Self::guaranteed) deletes then skip
-    /// the sync and the read before each attempt.
+    /// UUID.
+    ///
+    /// [Idempotent](Self::idempotent) and [guaranteed](Self::guaranteed) deletes then skip the sync
+    /// and the read before each attempt.
     pub fn unique_name(mut self) -> Self {
         self.unique_name = true;
         self
     }
 
-    /// Allows a retry after an attempt with an unknown outcome. A missing node is success.
+    /// Allows a retry after an attempt with an unknown outcome, and treats a missing node as
+    /// success.
     ///
     /// The node is read before the first attempt, and retries delete only that node, as with
     /// [`czxid`](Self::czxid).
@@ -130,14 +140,18 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Hands the node to a background worker of the client if the connection or the retry policy gives out, or if the
-    /// future is dropped: the worker repeats until the node is gone, the server refuses (`BAD_VERSION`, `NOT_EMPTY`,
-    /// `NO_AUTH`), or the client is closed; in a view [of one session](Client::with_session) also until that is over. The error is
-    /// reported all the same. Like an [idempotent](Self::idempotent) delete, it spares a node that
-    /// was created at the path after the first attempt.
+    /// Continues the delete in the background if it cannot be completed.
     ///
-    /// [With children](Self::with_children) the worker deletes the whole subtree, as this delete does: what others put in meanwhile goes,
-    /// too, and what a [schema](Client::with_schemas) protects is refused.
+    /// If the connection is lost, the retries are exhausted or the future is dropped, the client's
+    /// background worker takes over. The caller still receives the error. The worker retries until
+    /// the node is gone, the server rejects the delete (`BAD_VERSION`, `NOT_EMPTY`, `NO_AUTH`) or
+    /// the client is closed. On a view [pinned to a session](Client::with_session), it also stops
+    /// when that session ends. Like an [idempotent](Self::idempotent) delete, it does not delete a
+    /// node that was recreated at the path after the first attempt.
+    ///
+    /// Combined with [`with_children`](Self::with_children), the worker deletes the whole subtree,
+    /// including nodes that other clients add in the meantime. [Schemas](Client::with_schemas) that
+    /// forbid deletion still apply.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -154,8 +168,11 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Deletes all descendants first. Not atomic: other clients see the subtree shrink, and an error leaves what was
-    /// not reached yet. A version applies to the node itself only. Memory grows with the number of descendants.
+    /// Deletes all descendants before the node itself.
+    ///
+    /// This is not atomic: other clients see the subtree shrink, and an error leaves it partially
+    /// deleted. The [`version`](Self::version) check applies only to the top node. Memory use grows
+    /// with the number of descendants.
     #[doc(alias(
         "recursive",
         "deletingChildrenIfNeeded",
@@ -167,8 +184,10 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Deletes no more than so many descendants in one transaction, at least one. Fewer leave more room for the requests of other clients. Unless this
-    /// is called, it is 256.
+    /// Sets the maximum number of descendants deleted per transaction.
+    ///
+    /// Defaults to 256, and 0 is treated as 1. Smaller batches cause less delay for requests from
+    /// other clients.
     pub fn batch(mut self, nodes: usize) -> Self {
         self.batch = nodes.max(1);
         self
@@ -178,13 +197,15 @@ impl<'a> Delete<'a> {
     ///
     /// # Errors
     ///
-    /// The server's code (`NO_NODE`, `BAD_VERSION`, `NOT_EMPTY`, `NO_AUTH`); a refused path (the root, above all); connection
-    /// errors with their outcome.
+    /// The server can return `NO_NODE`, `BAD_VERSION`, `NOT_EMPTY` or `NO_AUTH`. An invalid path or
+    /// an attempt to delete the root is rejected before sending. After a connection error, check
+    /// [`Error::outcome`].
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the node may be gone; read it to know. Guaranteed: the worker finishes the job, with children, too.
-    /// Otherwise some of these may be gone.
+    /// If the future is dropped, a [guaranteed](Self::guaranteed) delete is completed in the
+    /// background, even if it is recursive. Otherwise, the node may or may not be deleted, and a
+    /// recursive delete may leave the subtree partially deleted. Read the node to find out.
     pub async fn send(self) -> Result<(), Error> {
         let path = ViewPath::new(self.client, OpCode::DELETE, Cow::Borrowed(&*self.path))?;
         let invalid =
@@ -214,7 +235,7 @@ impl<'a> Delete<'a> {
             )
             .await
         };
-        // An answer, good or bad, leaves the worker nothing to do.
+        // Success or a definitive failure leaves nothing for the worker to do.
         let is_resolved = result
             .as_ref()
             .err()
@@ -232,7 +253,7 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// The same for the worker.
+    /// Builds the equivalent job for the background worker.
     fn job(&self, path: &ViewPath<'_>) -> Job {
         let view = self.client.view();
         let identity = self.checks_identity().then(|| Arc::clone(&self.identity));
@@ -266,15 +287,16 @@ impl<'a> Delete<'a> {
         self.identity.get().is_some() || (is_retried && !self.unique_name)
     }
 
-    /// Configures one attempt of a background job. `None` stands for a unique name.
+    /// Configures one attempt of a background job. `identity` is `None` if the name is unique.
     pub(crate) fn for_job(mut self, identity: Option<&NodeIdentity>) -> Self {
         self.unique_name = identity.is_none();
         self.with_identity(identity.cloned().unwrap_or_default())
             .idempotent()
     }
 
-    /// Deletes the node, checking its identity before every attempt. Sets `maybe_applied` once an attempt
-    /// may have taken effect.
+    /// Deletes the node, checking its identity before every attempt.
+    ///
+    /// Sets `maybe_applied` once an attempt may have taken effect.
     async fn delete_checked(
         &self,
         path: &ViewPath<'_>,
@@ -304,7 +326,7 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Fails with `NoNode` unless the node at the path is the one to delete.
+    /// Fails with `NO_NODE` unless the node at the path is the one to delete.
     async fn check_identity(
         &self,
         path: &ViewPath<'_>,
@@ -319,7 +341,7 @@ impl<'a> Delete<'a> {
             .await
         {
             Ok(reply) => reply.decode::<StatResponse>("StatResponse")?.stat.czxid,
-            // A delete needs no permission on the node itself.
+            // The node is unreadable, but deleting it only requires permission on the parent.
             Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => return Ok(()),
             Err(error) => return Err(error),
         };
@@ -330,7 +352,9 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Lists and deletes until the node itself is gone. `maybe_applied`: something below it is.
+    /// Lists and deletes the subtree until the root is gone.
+    ///
+    /// Sets `maybe_applied` once a descendant has been deleted.
     async fn delete_recursive(
         &self,
         root: &ViewPath<'_>,
@@ -344,7 +368,7 @@ impl<'a> Delete<'a> {
                 let path = ViewPath::new(self.client, OpCode::DELETE, path.as_str().into())?;
                 path.check_schema(self.client, OpCode::DELETE, SchemaAction::Delete)?;
             }
-            // Children before their parents: the reverse of the order in which they were found.
+            // Batches reverse the listing order, so children are deleted before their parents.
             for batch in batches(subtree, self.batch) {
                 delete_batch(self.client, &batch, budget, maybe_applied).await?;
             }
@@ -390,7 +414,9 @@ async fn delete(
     .map(drop)
 }
 
-/// All paths below `root`, parents before their children. A node that vanishes meanwhile has none.
+/// Lists all paths below `root`, parents before children.
+///
+/// A descendant that is deleted concurrently is treated as having no children.
 async fn descendants(
     client: &Client,
     root: &str,
@@ -417,7 +443,7 @@ async fn descendants(
     }
 }
 
-/// Pure: cuts the paths into transactions, last ones first.
+/// Splits the paths into transaction-sized batches, in reverse order.
 fn batches(mut paths: Vec<String>, max_nodes: usize) -> Vec<Vec<String>> {
     let mut batches = Vec::new();
     let mut batch: Vec<String> = Vec::new();
@@ -436,7 +462,10 @@ fn batches(mut paths: Vec<String>, max_nodes: usize) -> Vec<Vec<String>> {
     batches
 }
 
-/// Deletes a batch in one transaction; one by one if that is too long, or if anybody else has been at work in there.
+/// Deletes a batch in one transaction.
+///
+/// Falls back to individual deletes if the request is too large or the transaction fails, typically
+/// because another client changed the subtree.
 async fn delete_batch(
     client: &Client,
     batch: &[String],
@@ -467,9 +496,9 @@ async fn delete_batch(
                 return Ok(());
             }
         }
-        // The servers take less than they do by default.
+        // The request size limit is configured lower than the default.
         Err(error) if matches!(error.kind(), ErrorKind::RequestTooLarge { .. }) => {}
-        // Users know of a delete, not of its batches.
+        // Batching is an implementation detail, so report the error as a failed delete.
         Err(error) => {
             let path = error.path().map(str::to_owned);
             return Err(error.with_op_and_path(OpCode::DELETE, path));
@@ -477,7 +506,8 @@ async fn delete_batch(
     }
     for path in &paths {
         match delete(client, path, ANY_VERSION, RetryWhen::IfNotDone, budget).await {
-            // Somebody else deleted it, or put a child in: the next sweep sees.
+            // Another client deleted the node or added a child. The next pass picks up what is
+            // left.
             Err(error)
                 if matches!(
                     error.code(),

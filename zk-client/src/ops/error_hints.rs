@@ -1,5 +1,6 @@
-//! What the server's code alone does not say of a refusal: whether it is the chroot that is missing, and as whom the client
-//! asked. Looked up only once an operation has failed.
+//! Hints for server errors: whether the chroot is missing, and which identities the client used.
+//!
+//! Hints are only looked up after an operation has failed.
 
 use zk_proto::ErrorCode;
 
@@ -7,11 +8,12 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::RetryMode;
 
-/// The reply; or the end of the operation, with all that is known of its failure.
+/// Awaits a reply, or returns from the enclosing function with the error and its hints.
 macro_rules! await_reply {
     ($client:expr, $sent:expr) => {
         'reply: {
-            // The request is gone before the rest begins, which then needs no room of its own in the future.
+            // Drop the request future before fetching hints, so that the two can share space in the
+            // enclosing future.
             let error = match $sent.await {
                 Ok(reply) => break 'reply reply,
                 Err(error) => error,
@@ -21,26 +23,28 @@ macro_rules! await_reply {
     };
     ($client:expr, $sent:expr, $version:expr) => {
         await_reply!($client, async {
-            $sent.await.map_err(|error| error.with_expected_version($version))
+            $sent
+                .await
+                .map_err(|error| error.with_expected_version($version))
         })
     };
 }
 pub(super) use await_reply;
 
 impl Client {
-    /// The error as the caller gets it.
+    /// Adds all applicable hints to `error`. May send a request to check the chroot.
     pub(crate) async fn add_error_hints(&self, error: Error) -> Error {
         if !error.is_no_node() || !self.may_be_missing_chroot(&error) {
             return self.add_identity_hint(error);
         }
-        // On the heap: few operations come here, and all would carry room for it.
+        // Boxed so that this rare path does not increase the size of every operation's future.
         match Box::pin(self.missing_chroot()).await {
             Some(chroot) => error.with_missing_chroot(chroot),
             None => error,
         }
     }
 
-    /// With what is known without a request.
+    /// Adds the client's identities to an ACL-related error, without sending a request.
     pub(crate) fn add_identity_hint(&self, error: Error) -> Error {
         match error.code() {
             Some(ErrorCode::NO_AUTH | ErrorCode::INVALID_ACL) => {
@@ -51,12 +55,15 @@ impl Client {
     }
 
     fn may_be_missing_chroot(&self, error: &Error) -> bool {
-        // Such a create fails only without the root, whatever was there before.
+        // This create can only fail with `NO_NODE` if the root is missing, so recheck the chroot
+        // even if it existed earlier.
         let certain = error.is_create_below_root();
         self.view().chroot_len > 0 && (certain || !self.error_context().chroot_exists())
     }
 
-    /// The chroot of the connect string, if it does not exist. One request, without repetitions: it only makes a text better.
+    /// Returns the chroot from the connect string if it does not exist.
+    ///
+    /// The request is not retried, since it only improves an error message.
     async fn missing_chroot(&self) -> Option<String> {
         let base = self.with_view(self.view().base().with_retries(RetryMode::Off));
         match base.exists("/").send().await {

@@ -1,8 +1,10 @@
-//! What operations take as the data of a node.
+//! Conversion of strings and bytes into node data.
 
 use bytes::{Bytes, BytesMut};
 
-/// Anything that can be the data of a node: text or bytes. What is borrowed is copied; a [`Bytes`] is not.
+/// A string or byte sequence that can be stored as a node's data.
+///
+/// Borrowed values are copied, except for [`Bytes`], which is reference counted.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -16,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 /// # Ok(()) }
 /// ```
 pub trait IntoData {
-    /// The bytes.
+    /// Converts the value into bytes.
     fn into_data(self) -> Bytes;
 }
 

@@ -1,18 +1,19 @@
-//! Operations: what a [`Client`] can be asked, one builder each.
+//! Builders for the operations of a [`Client`].
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `create`, `create_options`, `protected`, `parents` | making nodes |
-//! | `delete` | removing them |
-//! | `data`, `children`, `acl` | reading and changing one node |
-//! | `multi`, `multi_results`, `multi_read` | several at once |
-//! | `watch` | reads that leave a watch, persistent watches |
+//! | `create`, `create_options`, `protected`, `parents` | creating nodes |
+//! | `delete` | deleting nodes |
+//! | `data`, `children`, `acl` | reading and updating a single node |
+//! | `multi`, `multi_results`, `multi_read` | transactions and batched reads |
+//! | `watch` | one-shot and persistent watches |
 //! | `admin` | sync, identities, ephemerals, configuration |
-//! | `call` | the way to the session, the only one |
-//! | `error_hints` | what else is known of a refusal |
+//! | `call` | sending and retrying requests |
+//! | `error_hints` | adding context to server errors |
 //!
-//! Every builder is a description until it is awaited (or its `send` is). Requests are ordered when they are first polled,
-//! not when they are described; to pipeline, join the futures in the wanted order.
+//! A builder does nothing until it, or the future returned by its `send` method, is awaited.
+//! Requests are ordered by when they are first polled, not by when they are built. To pipeline
+//! requests, join their futures in the desired order.
 
 mod acl;
 mod admin;
@@ -54,10 +55,10 @@ pub(crate) use parents::make_path;
 
 use crate::client::Client;
 
-/// The future that awaiting a builder makes.
+/// The boxed future that an operation builder turns into when awaited.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Makes builders awaitable: `.await` is `.send().await`, at the price of one allocation.
+/// Implements `IntoFuture` for a builder, so that `.await` is `.send().await` plus one allocation.
 macro_rules! into_future {
     ($builder:ident => $output:ty) => {
         impl<'a> IntoFuture for $builder<'a> {
@@ -72,7 +73,7 @@ macro_rules! into_future {
 }
 use into_future;
 
-/// `parent` and `name` as one path; both come from checked paths or from the server.
+/// Joins `parent` and `name` without validation. Both must be validated or come from the server.
 pub(crate) fn join(parent: &str, name: &str) -> String {
     if parent == "/" {
         format!("/{name}")
@@ -82,19 +83,23 @@ pub(crate) fn join(parent: &str, name: &str) -> String {
 }
 
 impl Client {
-    /// Creates a node. Persistent, open to everyone, without parents, unless the builder is told otherwise.
+    /// Creates a node.
     ///
-    /// For the payload that Curator writes where none is given see [`default_data`](Self::default_data).
+    /// By default, the node is persistent and open to everyone, and missing parents are not
+    /// created. See [`default_data`](Self::default_data) for the payload that Curator writes when
+    /// none is given.
     pub fn create<'a>(&'a self, path: impl IntoPath<'a>, data: impl IntoData) -> Create<'a> {
         Create::new(self, path.into_path(), data.into_data())
     }
 
-    /// Deletes a node: any version, without its children, unless the builder is told otherwise.
+    /// Deletes a node.
+    ///
+    /// By default, any version is deleted, and the delete fails if the node has children.
     pub fn delete<'a>(&'a self, path: impl IntoPath<'a>) -> Delete<'a> {
         Delete::new(self, path.into_path())
     }
 
-    /// Asks whether a node is there: `None` if not.
+    /// Checks whether a node exists, returning its metadata or `None`.
     #[doc(alias = "checkExists")]
     pub fn exists<'a>(&'a self, path: impl IntoPath<'a>) -> Exists<'a> {
         Exists::new(self, path.into_path())
@@ -108,27 +113,28 @@ impl Client {
         GetData::new(self, path.into_path())
     }
 
-    /// Replaces a node's data: any version, unless the builder is told otherwise.
+    /// Replaces a node's data, by default regardless of its version.
     #[doc(alias = "setData")]
     #[doc(alias = "set")]
     pub fn set_data<'a>(&'a self, path: impl IntoPath<'a>, data: impl IntoData) -> SetData<'a> {
         SetData::new(self, path.into_path(), data.into_data())
     }
 
-    /// Lists the names of a node's children, in no particular order, with the node's metadata.
+    /// Lists the names of a node's children, in no particular order, along with the node's
+    /// metadata.
     #[doc(alias = "getChildren")]
     #[doc(alias = "ChildrenWatch")]
     pub fn get_children<'a>(&'a self, path: impl IntoPath<'a>) -> GetChildren<'a> {
         GetChildren::new(self, path.into_path())
     }
 
-    /// Reads a node's access list and metadata.
+    /// Reads a node's ACL and metadata.
     #[doc(alias("getACL", "get_acls"))]
     pub fn get_acl<'a>(&'a self, path: impl IntoPath<'a>) -> GetAcl<'a> {
         GetAcl::new(self, path.into_path())
     }
 
-    /// Replaces a node's access list: any `aversion`, unless the builder is told otherwise.
+    /// Replaces a node's ACL, by default regardless of its `aversion`.
     #[doc(alias("setACL", "set_acls"))]
     pub fn set_acl<'a>(
         &'a self,
@@ -138,7 +144,7 @@ impl Client {
         SetAcl::new(self, path.into_path(), acl.into())
     }
 
-    /// Starts a transaction: several writes, all or none.
+    /// Starts a transaction, which applies several operations atomically.
     #[doc(alias(
         "transaction",
         "inTransaction",
@@ -149,7 +155,9 @@ impl Client {
         Multi::new(self)
     }
 
-    /// Starts a batch of reads: one request, each answered on its own, not atomic.
+    /// Starts a batch of reads that is sent as a single request.
+    ///
+    /// The batch is not atomic, and each read succeeds or fails independently.
     #[doc(alias = "multiRead")]
     pub fn multi_read(&self) -> MultiRead<'_> {
         MultiRead::new(self)

@@ -1,8 +1,8 @@
-//! `multi`: several writes that happen together or not at all.
+//! The `multi` operation: an atomic transaction of several writes and checks.
 //!
-//! Each method adds its operation at once and lends it for its options, so that nothing has to be added at the end and nothing
-//! can be forgotten. What is wrong with an operation (a bad path, a TTL without its mode) is found by `commit`, before anything
-//! is sent. Results are in `multi_results`. It must not know the transport.
+//! Each method adds its operation immediately and returns a builder that borrows it, so there is no
+//! finishing call to forget. `commit` detects invalid operations, such as a bad path or a TTL
+//! without a TTL mode, before anything is sent. The result types are in `multi_results`.
 
 use std::time::Duration;
 
@@ -25,13 +25,13 @@ use crate::error::Error;
 use crate::retry::RetryWhen;
 use crate::schema::SchemaAction;
 
-/// Any version: the operation does not look at it.
+/// The version that disables an operation's version check.
 pub(crate) const ANY_VERSION: i32 = -1;
 
-/// A transaction being put together. From [`Client::multi`].
+/// Builder for an atomic transaction, created by [`Client::multi`].
 ///
-/// Each method adds its operation at once and returns a reference to it, with its options. Where the result is wanted, `handle`
-/// ends them:
+/// Each method adds an operation immediately and returns a builder for its options. To access an
+/// operation's result after the commit, end its chain with `handle`:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -47,7 +47,7 @@ pub(crate) const ANY_VERSION: i32 = -1;
 /// let job = multi.create("/jobs/job-", "payload").mode(CreateMode::PersistentSequential).handle();
 /// let counter = multi.set_data("/jobs/count", "17").handle();
 /// let results = multi.commit().await?;
-/// println!("{} is there, counter at version {}", results[job].path, results[counter].version);
+/// println!("created {}, counter at version {}", results[job].path, results[counter].version);
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub struct Multi<'c> {
     ops: Vec<PendingOp>,
 }
 
-/// An operation as it was described; each kind looks at what it needs.
+/// An operation that has not been validated yet. Fields that do not apply to `kind` are ignored.
 #[derive(Debug)]
 struct PendingOp {
     kind: OpKind,
@@ -143,7 +143,7 @@ macro_rules! op_builder {
         }
 
         impl $name<'_> {
-            /// What the result is asked for with, once the multi is committed.
+            /// Returns a handle for looking up this operation's result after the commit.
             pub fn handle(self) -> Handle<$result> {
                 self.handle
             }
@@ -154,7 +154,7 @@ macro_rules! op_builder {
 macro_rules! versioned {
     ($($name:ident)*) => {$(
         impl $name<'_> {
-            /// The multi fails unless the node has this version; -1 is any.
+            /// Fails the multi unless the node has this version. -1 matches any version.
             pub fn version(self, version: i32) -> Self {
                 self.op.version = version;
                 self
@@ -164,37 +164,39 @@ macro_rules! versioned {
 }
 
 op_builder! {
-    /// A create within a multi. From [`Multi::create`].
+    /// A create operation in a multi, added by [`Multi::create`].
     MultiCreate => MultiCreated
 }
 op_builder! {
-    /// A delete within a multi. From [`Multi::delete`].
+    /// A delete operation in a multi, added by [`Multi::delete`].
     MultiDelete => Done
 }
 op_builder! {
-    /// A change of data within a multi. From [`Multi::set_data`].
+    /// A data update in a multi, added by [`Multi::set_data`].
     MultiSetData => Stat
 }
 op_builder! {
-    /// A check within a multi. From [`Multi::check`].
+    /// A check operation in a multi, added by [`Multi::check`].
     MultiCheck => Done
 }
 versioned!(MultiDelete MultiSetData MultiCheck);
 
 impl MultiCreate<'_> {
-    /// The kind of node; persistent unless said otherwise.
+    /// Sets the create mode. Defaults to persistent.
     pub fn mode(self, mode: CreateMode) -> Self {
         self.op.options.set_mode(mode);
         self
     }
 
-    /// How long a node of a TTL mode may stay unchanged and childless; see [`Create::ttl`](super::Create::ttl).
+    /// Sets the TTL of a node with a TTL mode. See [`Create::ttl`](super::Create::ttl).
     pub fn ttl(self, ttl: Duration) -> Self {
         self.op.options.set_ttl(ttl);
         self
     }
 
-    /// The access list instead of the [view's](Client::with_acl), or of "anyone may do anything".
+    /// Sets the node's ACL.
+    ///
+    /// Defaults to the [view's ACL](Client::with_acl), or to an open ACL if the view has none.
     pub fn acl(self, acl: impl Into<Vec<Acl>>) -> Self {
         self.op.options.set_acl(acl.into());
         self
@@ -224,33 +226,33 @@ impl<'c> Multi<'c> {
             version: ANY_VERSION,
             options: CreateOptions::default(),
         });
-        let op = self.ops.last_mut().expect("one was added just now");
+        let op = self.ops.last_mut().expect("an operation was just pushed");
         (op, handle)
     }
 
-    /// How many operations there are.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there is none. An empty multi is valid: it succeeds and changes nothing.
+    /// Returns `true` if there are no operations. An empty multi succeeds and changes nothing.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Adds a create.
+    /// Adds an operation that creates a node.
     pub fn create<'p>(&mut self, path: impl IntoPath<'p>, data: impl IntoData) -> MultiCreate<'_> {
         let (op, handle) = self.add(OpKind::Create, path, data.into_data());
         MultiCreate { op, handle }
     }
 
-    /// Adds a delete, of any version unless told otherwise.
+    /// Adds an operation that deletes a node, by default regardless of its version.
     pub fn delete<'p>(&mut self, path: impl IntoPath<'p>) -> MultiDelete<'_> {
         let (op, handle) = self.add(OpKind::Delete, path, Bytes::new());
         MultiDelete { op, handle }
     }
 
-    /// Adds a change of data, of any version unless told otherwise.
+    /// Adds an operation that sets a node's data, by default regardless of its version.
     pub fn set_data<'p>(
         &mut self,
         path: impl IntoPath<'p>,
@@ -260,23 +262,29 @@ impl<'c> Multi<'c> {
         MultiSetData { op, handle }
     }
 
-    /// Adds a check: the multi fails unless the node exists, and has the [version](MultiCheck::version) if one is given. This is
-    /// how a fencing token is enforced: check the lock's node in the transaction that writes under the lock.
+    /// Adds a check that the node exists and has the given [version](MultiCheck::version), if any.
+    ///
+    /// Use this for fencing: check the lock's node in the same transaction as the writes that the
+    /// lock protects.
     pub fn check<'p>(&mut self, path: impl IntoPath<'p>) -> MultiCheck<'_> {
         let (op, handle) = self.add(OpKind::Check, path, Bytes::new());
         MultiCheck { op, handle }
     }
 
-    /// Runs the transaction: all operations, in order, at one zxid, or none of them.
+    /// Commits the transaction.
+    ///
+    /// Either all operations are applied, in order and with the same zxid, or none are.
     ///
     /// # Errors
     ///
-    /// [`MultiError`]: which operation failed and why, or what kept the whole multi from being answered.
+    /// Returns a [`MultiError`] that identifies the failed operation or explains why the request as
+    /// a whole failed.
     ///
     /// # Cancellation
     ///
-    /// Unknown outcome: once polled, the transaction may be executed, whole, although the future was dropped. Put a node
-    /// with a name of your own into it, and look for that.
+    /// Once the future has been polled, the transaction may be applied (in full) even if the future
+    /// is dropped. To detect this, create a uniquely named node in the transaction and check
+    /// whether it exists.
     pub async fn commit(self) -> Result<MultiResults, MultiError> {
         let Self { client, id, ops } = self;
         let op_error = |index: usize, error: Error, codes| MultiError {
@@ -305,7 +313,7 @@ impl<'c> Multi<'c> {
                 .collect::<Result<_, _>>()
                 .map_err(|(index, error)| op_error(index, error, Vec::new()))?,
         };
-        // A multi of checks alone changes nothing, so it may run twice.
+        // A multi that contains only checks has no side effects, so it is always safe to retry.
         let has_writes = ops.iter().any(|op| !matches!(op.kind, OpKind::Check));
         let retry_when = if has_writes {
             RetryWhen::IfNotDone
@@ -334,7 +342,7 @@ impl<'c> Multi<'c> {
     }
 }
 
-/// How each operation ended.
+/// Returns the result code of each operation.
 fn codes(response: &MultiResponse<'_>) -> Vec<ErrorCode> {
     let codes = response.results.iter().map(|result| match result {
         MultiResult::Error(code) => *code,
@@ -343,7 +351,7 @@ fn codes(response: &MultiResponse<'_>) -> Vec<ErrorCode> {
     codes.collect()
 }
 
-/// From what the server answered to a multi that went well to what the caller gets.
+/// Converts the reply to a successful multi into per-operation results.
 fn decode_results(
     client: &Client,
     ops: &[PendingOp],
@@ -352,17 +360,17 @@ fn decode_results(
     let protocol_error = |message: &'static str| Error::protocol(OpCode::MULTI, None, message);
     if response.results.len() != ops.len() {
         return Err(protocol_error(
-            "a multi was answered with another number of results",
+            "the number of results in the reply does not match the number of operations",
         ));
     }
     let created = |path: &str, stat| {
         let path = ZPathBuf::new(client.view().strip_root(path))
-            .map_err(|_| protocol_error("a multi answered with a malformed path"))?;
+            .map_err(|_| protocol_error("the server sent a malformed path"))?;
         Ok(OpResult::Created(MultiCreated { path, stat }))
     };
     let results = ops.iter().zip(response.results);
     let results = results.map(|(op, result)| match (op.kind, result) {
-        // Servers older than 3.9 answer every create with a path alone.
+        // Servers older than 3.9 return only the path for a create.
         (OpKind::Create, MultiResult::Create(path)) => created(path.or_empty(), None),
         (OpKind::Create, MultiResult::Create2(path, stat)) => created(path.or_empty(), Some(stat)),
         (OpKind::SetData, MultiResult::SetData(stat)) => Ok(OpResult::Set(stat)),
@@ -370,7 +378,7 @@ fn decode_results(
             Ok(OpResult::Done(Done))
         }
         _ => Err(protocol_error(
-            "an operation in a multi was answered as another",
+            "a result in the reply does not match the type of its operation",
         )),
     });
     results.collect()

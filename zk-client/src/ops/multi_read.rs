@@ -1,7 +1,7 @@
-//! `multiRead`: several reads in one request, each answered on its own.
+//! The `multiRead` operation: several independent reads in one request.
 //!
-//! The sibling of `multi`, with the same handles. Not atomic: two reads may see the tree before and after a change. It must
-//! not know writes.
+//! It uses the same handles as `multi`, but it is not atomic: a write can be applied between two
+//! reads of the same batch.
 
 use zk_proto::OpCode;
 use zk_proto::session::{MultiOp, MultiRequest, MultiResponse, MultiResult, PathWatchRequest};
@@ -14,7 +14,7 @@ use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
 
-/// A batch of reads being put together. From [`Client::multi_read`].
+/// Builder for a batch of reads, created by [`Client::multi_read`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -37,7 +37,7 @@ pub struct MultiRead<'c> {
     client: &'c Client,
     id: u64,
     ops: Vec<MultiOp<'static>>,
-    /// What each read is of, for errors.
+    /// The view-relative path of each read, for error messages.
     paths: Vec<String>,
     path_error: Option<Error>,
 }
@@ -71,35 +71,38 @@ impl<'c> MultiRead<'c> {
         handle
     }
 
-    /// Adds a read of data and metadata.
+    /// Adds a read of a node's data and metadata.
     pub fn get_data<'p>(&mut self, path: impl IntoPath<'p>) -> Handle<NodeData> {
         self.push(path, MultiOp::GetData)
     }
 
-    /// Adds a list of children: names only.
+    /// Adds a read of a node's child names, without metadata.
     pub fn get_children<'p>(&mut self, path: impl IntoPath<'p>) -> Handle<Vec<String>> {
         self.push(path, MultiOp::GetChildren)
     }
 
-    /// How many reads there are.
+    /// Returns the number of reads.
     pub fn len(&self) -> usize {
         self.paths.len()
     }
 
-    /// Whether there is none. An empty batch is valid.
+    /// Returns `true` if there are no reads. An empty batch is valid.
     pub fn is_empty(&self) -> bool {
         self.paths.is_empty()
     }
 
-    /// Sends the batch. A read that fails does not fail the others: its error is in the results.
+    /// Sends the batch.
+    ///
+    /// A failed read does not affect the others. Its error is reported in the results.
     ///
     /// # Errors
     ///
-    /// A refused path (nothing is sent then); connection errors; `UNIMPLEMENTED` from servers before 3.6.
+    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Also fails on a connection error, or
+    /// without sending anything if any path is invalid.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn commit(self) -> Result<MultiReadResults, Error> {
         if let Some(error) = self.path_error {
             return Err(error);
@@ -111,7 +114,7 @@ impl<'c> MultiRead<'c> {
         let protocol_error = |message| Error::protocol(OpCode::MULTI_READ, None, message);
         if response.results.len() != request.ops.len() {
             return Err(protocol_error(
-                "a batch of reads was answered with another number of results",
+                "the number of results in the reply does not match the number of reads",
             ));
         }
         let results = request
@@ -142,7 +145,9 @@ impl<'c> MultiRead<'c> {
                             .collect(),
                     ))
                 }
-                _ => Err(protocol_error("a read in a batch was answered as another")),
+                _ => Err(protocol_error(
+                    "a result in the reply does not match the type of its read",
+                )),
             });
         let mut results = results.collect::<Result<Vec<_>, _>>()?;
         for result in &mut results {
@@ -164,7 +169,7 @@ enum ReadResult {
     Failed(Error),
 }
 
-/// The answers to a batch of reads. Ask with the handles.
+/// The results of a batch of reads, accessed by [`Handle`].
 #[derive(Debug)]
 pub struct MultiReadResults {
     id: u64,
@@ -172,36 +177,39 @@ pub struct MultiReadResults {
 }
 
 impl MultiReadResults {
-    /// The answer to one read.
+    /// Returns the result of one read.
     ///
     /// # Errors
     ///
-    /// The server's code for this read (`NO_NODE`, `NO_AUTH`), with its path.
+    /// Returns the server's error for this read, such as `NO_NODE` or `NO_AUTH`, along with its
+    /// path.
     ///
     /// # Panics
     ///
-    /// If the handle belongs to another batch, as an index out of bounds does.
+    /// Panics if the handle belongs to a different batch.
     pub fn get<T: MultiReadOutcome>(&self, handle: Handle<T>) -> Result<&T, Error> {
         assert!(
             handle.belongs_to(self.id),
-            "the handle came from the batch that was committed"
+            "the handle belongs to a different batch"
         );
         match &self.results[handle.index()] {
             ReadResult::Failed(error) => Err(error.clone()),
             _ => Ok(T::of(self, handle.index())
-                .expect("a handle has the type of its read; `commit` checked the answer")),
+                .expect("`commit` verified that each result matches the type of its read")),
         }
     }
 }
 
-/// The types that reads of a batch yield: [`NodeData`], `Vec<String>`. Not for others to implement.
+/// The result type of a batched read: [`NodeData`] or `Vec<String>`.
+///
+/// This trait is sealed and cannot be implemented outside this crate.
 pub trait MultiReadOutcome: sealed::Sealed + Sized {
     #[doc(hidden)]
     fn of(results: &MultiReadResults, index: usize) -> Option<&Self>;
 }
 
 mod sealed {
-    /// Closes [`MultiReadOutcome`](super::MultiReadOutcome).
+    /// Seals [`MultiReadOutcome`](super::MultiReadOutcome).
     pub trait Sealed {}
     impl Sealed for super::NodeData {}
     impl Sealed for Vec<String> {}

@@ -1,6 +1,7 @@
-//! What a multi yields: handles to its operations, their results, and which of them failed.
+//! Handles, results and errors of a multi.
 //!
-//! A [`Handle`] knows the type of its result, so no caller counts indices or matches on kinds. It must not know the transport.
+//! A [`Handle`] carries the type of its result, so callers do not have to track indices or match on
+//! result kinds.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,10 +11,10 @@ use zk_proto::{ErrorCode, Stat, ZPathBuf, Zxid};
 
 use crate::error::Error;
 
-/// Distinguishes the handles of one multi from those of all others in the process.
+/// Source of process-wide unique ids, which tie each handle to its multi.
 static NEXT_MULTI_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Refers to one operation of one multi, and knows the type of its result.
+/// A typed reference to the result of one operation in a multi or a batch of reads.
 pub struct Handle<T> {
     multi_id: u64,
     index: usize,
@@ -29,7 +30,7 @@ impl<T> Handle<T> {
         }
     }
 
-    /// Position of the operation in its multi, from 0.
+    /// Returns the zero-based position of the operation in its multi.
     pub fn index(&self) -> usize {
         self.index
     }
@@ -57,17 +58,17 @@ pub(super) fn next_id() -> u64 {
     NEXT_MULTI_ID.fetch_add(1, Ordering::Relaxed)
 }
 
-/// What a create inside a multi yields.
+/// The result of a create in a multi.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MultiCreated {
-    /// The node's path, with its sequence number if it has one.
+    /// The node's path, including any sequence number.
     pub path: ZPathBuf,
-    /// The new node's metadata; servers older than 3.9 do not send it.
+    /// The new node's metadata, or `None` on servers older than 3.9.
     pub stat: Option<Stat>,
 }
 
-/// Nothing: the result of a delete or a check that went well.
+/// The empty result of a successful delete or check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Done;
 
@@ -78,7 +79,7 @@ pub(super) enum OpResult {
     Done(Done),
 }
 
-/// The results of a multi that succeeded. Ask with the handles: `results[handle]`.
+/// The results of a successful multi, indexed by handle: `results[handle]`.
 #[derive(Debug, PartialEq, Eq)]
 #[doc(alias("OpResult", "CuratorTransactionResult"))]
 pub struct MultiResults {
@@ -88,22 +89,22 @@ pub struct MultiResults {
 }
 
 impl MultiResults {
-    /// The one zxid of all its changes.
+    /// Returns the zxid shared by all changes in the transaction.
     pub fn zxid(&self) -> Zxid {
         self.zxid
     }
 
-    /// How many results there are: one for each operation.
+    /// Returns the number of results, which equals the number of operations.
     pub fn len(&self) -> usize {
         self.results.len()
     }
 
-    /// Whether the multi was empty.
+    /// Returns `true` if the multi had no operations.
     pub fn is_empty(&self) -> bool {
         self.results.is_empty()
     }
 
-    /// The result of one operation; `None` for a handle of another multi.
+    /// Returns the result of an operation, or `None` if the handle belongs to a different multi.
     pub fn get<T: MultiOutcome>(&self, handle: Handle<T>) -> Option<&T> {
         if handle.belongs_to(self.id) {
             T::of(self, handle.index)
@@ -116,23 +117,27 @@ impl MultiResults {
 impl<T: MultiOutcome> std::ops::Index<Handle<T>> for MultiResults {
     type Output = T;
 
+    /// Returns the result of an operation.
+    ///
     /// # Panics
     ///
-    /// If the handle belongs to another multi, as an index out of bounds does.
+    /// Panics if the handle belongs to a different multi.
     fn index(&self, handle: Handle<T>) -> &T {
         self.get(handle)
-            .expect("the handle came from the multi that was committed")
+            .expect("the handle must belong to this multi")
     }
 }
 
-/// The types that operations of a multi yield: [`MultiCreated`], [`Stat`], [`Done`]. Not for others to implement.
+/// The result type of an operation in a multi: [`MultiCreated`], [`Stat`] or [`Done`].
+///
+/// This trait is sealed and cannot be implemented outside this crate.
 pub trait MultiOutcome: sealed::Sealed + Sized {
     #[doc(hidden)]
     fn of(results: &MultiResults, index: usize) -> Option<&Self>;
 }
 
 mod sealed {
-    /// Closes [`MultiOutcome`](super::MultiOutcome).
+    /// Seals [`MultiOutcome`](super::MultiOutcome).
     pub trait Sealed {}
     impl Sealed for super::MultiCreated {}
     impl Sealed for super::Stat {}
@@ -155,7 +160,10 @@ outcome!(MultiCreated, Created);
 outcome!(Stat, Set);
 outcome!(Done, Done);
 
-/// A multi that changed nothing, or of which nothing is known (see [`Error::outcome`]).
+/// The error returned when a multi fails.
+///
+/// Either nothing was changed or the outcome is unknown. Use [`Error::outcome`] to distinguish the
+/// two cases.
 #[derive(Clone)]
 #[doc(alias = "RolledBackError")]
 pub struct MultiError {
@@ -165,13 +173,13 @@ pub struct MultiError {
     pub(super) codes: Vec<ErrorCode>,
 }
 
-/// As that of [`Error`].
+/// As with [`Error`], `{:?}` prints the message and `{:#?}` prints the fields.
 impl fmt::Debug for MultiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
             f.debug_struct("MultiError")
                 .field("error", &self.error)
-                .field("failed", &self.failed_index)
+                .field("failed_index", &self.failed_index)
                 .field("codes", &self.codes)
                 .finish_non_exhaustive()
         } else {
@@ -181,28 +189,30 @@ impl fmt::Debug for MultiError {
 }
 
 impl MultiError {
-    /// What went wrong: with the failed operation, or with the whole request.
+    /// Returns the error of the failed operation, or of the request as a whole.
     pub fn error(&self) -> &Error {
         &self.error
     }
 
-    /// Index of the operation that failed, from 0; `None` where the request as a whole did.
+    /// Returns the zero-based index of the failed operation, or `None` if the whole request failed.
     pub fn failed_index(&self) -> Option<usize> {
         self.failed_index
     }
 
-    /// Whether the operation of `handle` is the one that failed.
+    /// Returns whether `handle` refers to the operation that failed.
     pub fn is_caused_by<T>(&self, handle: Handle<T>) -> bool {
         handle.belongs_to(self.id) && self.failed_index == Some(handle.index)
     }
 
-    /// The code of the failed operation.
+    /// Returns the server's error code, if there is one.
     pub fn code(&self) -> Option<ErrorCode> {
         self.error.code()
     }
 
-    /// The server's code for each operation: `OK` before the failed one, `RUNTIME_INCONSISTENCY` after it. Empty where the
-    /// server did not answer each.
+    /// Returns the server's result code for each operation.
+    ///
+    /// Operations before the failed one have `OK`, and those after it have `RUNTIME_INCONSISTENCY`.
+    /// The slice is empty if the server did not return per-operation results.
     pub fn codes(&self) -> &[ErrorCode] {
         &self.codes
     }
@@ -220,5 +230,5 @@ impl fmt::Display for MultiError {
     }
 }
 
-/// Without a source: the text is that of [`error`](MultiError::error) already.
+/// There is no `source`, because [`error`](MultiError::error) already supplies the message.
 impl std::error::Error for MultiError {}

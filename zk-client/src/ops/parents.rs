@@ -1,8 +1,8 @@
-//! Making a path: a node and its missing ancestors, bottom-up.
+//! Bottom-up creation of a node and its missing ancestors.
 //!
-//! Starting at the bottom costs one request where everything exists, and needs no rights near the root (CURATOR-715).
-//! Ancestors may vanish while their children are being made (containers are collected): then it goes up again, a bounded
-//! number of times. It must not know why the path is wanted.
+//! Starting with the deepest node takes a single request if the path already exists, and needs no
+//! permissions near the root (CURATOR-715). The server can remove a container ancestor before its
+//! child is created. In that case the ancestor is recreated, up to a fixed number of times.
 
 use bytes::Bytes;
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode};
@@ -13,11 +13,14 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::{RetryBudget, RetryWhen};
 
-/// How many more `NO_NODE`s than ancestors are borne: each of the surplus is a node that vanished meanwhile.
+/// How many `NO_NODE` errors to tolerate beyond one per ancestor. Each extra one means that an
+/// ancestor was deleted concurrently.
 const MAX_EXTRA_NO_NODE_RETRIES: usize = 8;
 
-/// Creates `path` (as the view of `client` sees it) and its missing ancestors, up to but without the root that the
-/// connect string gave. What exists already is left as it is. False if `path` is that root: there is nothing to make.
+/// Creates the view-relative `path` and its missing ancestors, excluding the chroot.
+///
+/// Existing nodes are left unchanged. Returns `false` if `path` is the chroot itself, in which case
+/// there is nothing to create.
 pub(crate) async fn make_path(
     client: &Client,
     path: &str,
@@ -29,7 +32,7 @@ pub(crate) async fn make_path(
     if let Some(acl) = acl {
         options.set_acl(acl.to_vec());
     }
-    // From here on paths are those of the base view, so that a namespace is an ancestor like any other.
+    // Switch to the base view so that the namespace is created like any other ancestor.
     let server_path = client.view().server_path(path.into(), false).into_owned();
     let client = &client.base_view();
     let mut missing = vec![client.view().strip_root(&server_path).to_owned()];
@@ -43,7 +46,7 @@ pub(crate) async fn make_path(
         let checked = options
             .check(acl.as_deref())
             .map_err(|error| Error::invalid_request(OpCode::CREATE2, path, error))?;
-        // Making an empty ancestor twice is making it once.
+        // Creating an empty ancestor is idempotent.
         let result = Call::new(client, checked.opcode(), Some(&target))
             .retry_when(RetryWhen::Always)
             .send_with_budget(
@@ -66,7 +69,7 @@ pub(crate) async fn make_path(
                 let parent = path[..path.rfind('/').unwrap_or(0)].to_owned();
                 missing.push(parent);
             }
-            // A server asks for the right to create before it looks whether there is anything to create.
+            // The server checks the CREATE permission before it checks whether the node exists.
             Some(ErrorCode::NO_AUTH) if exists(client, &target, budget).await? => {
                 missing.pop();
             }

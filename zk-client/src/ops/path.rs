@@ -1,13 +1,14 @@
-//! What operations take as a path.
+//! Conversion of strings and validated paths into operation arguments.
 //!
-//! Text is checked when the operation is sent, so that its error carries the operation and the path, and because a
-//! sequential create allows what others do not (`/queue/` becomes `/queue/0000000000`). It must not know a client.
+//! Strings are validated when the operation is sent. This lets the error name the operation and the
+//! path, and lets a sequential create accept paths that are otherwise invalid (`/queue/` becomes
+//! `/queue/0000000000`).
 
 use std::borrow::Cow;
 
 use zk_proto::{ZPath, ZPathBuf};
 
-/// Anything an operation accepts as a path: text, checked on sending, or a path that is checked already.
+/// A path argument: either an already validated path or a string that is validated on send.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -16,7 +17,7 @@ use zk_proto::{ZPath, ZPathBuf};
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # client.create("/app/config", "on").with_parents().await?;
 /// use zk_client::{ZPath, zpath};
-/// const CONFIG_PATH: ZPath<'static> = zpath!("/app/config"); // checked when it is compiled
+/// const CONFIG_PATH: ZPath<'static> = zpath!("/app/config"); // validated at compile time
 ///
 /// client.get_data(CONFIG_PATH).await?;
 /// client.get_data("/app/config").await?;
@@ -24,7 +25,7 @@ use zk_proto::{ZPath, ZPathBuf};
 /// # Ok(()) }
 /// ```
 pub trait IntoPath<'a> {
-    /// The text of the path, as the user of a view sees it (without the view's chroot).
+    /// Returns the path as a string, relative to the view's root.
     fn into_path(self) -> Cow<'a, str>;
 }
 

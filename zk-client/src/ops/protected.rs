@@ -1,13 +1,14 @@
-//! Names of protected nodes: how a create whose reply was lost is found again.
+//! Names of protected nodes, which let a client find its node after the create reply is lost.
 //!
-//! Pure text, the byte contract shared with Curator: `_c_`, a lower-case hyphenated UUID, `-`, then the caller's name. The
-//! UUID is the identity of one logical create. It must not know a client; the search itself is in `create.rs`.
+//! The format is the same as Curator's: `_c_`, a lowercase hyphenated UUID, `-`, and then the name
+//! given by the caller. Each UUID identifies one logical create. See
+//! [`Create::protected`](crate::Create::protected).
 
 use std::cell::RefCell;
 
 use uuid::Uuid;
 
-/// Length of the prefix: `_c_`, 36 characters of UUID, `-`.
+/// Length of the protection prefix: `_c_`, a 36-character UUID and `-`.
 pub const PREFIX_LEN: usize = 40;
 const PROTECTED_PREFIX: &str = "_c_";
 
@@ -23,9 +24,11 @@ pub fn random_id() -> Uuid {
     })
 }
 
-/// Makes [`random_id`] reproducible on this thread. Later calls have no effect, so ids do not repeat.
+/// Makes [`random_id`] reproducible on this thread.
 ///
-/// For simulations only: some recipes order nodes by name, but equal ids in two processes break them.
+/// Only the first call has an effect, so ids do not repeat. This is for simulations, where it
+/// matters because some recipes order nodes by name. Two processes that generate the same ids would
+/// break those recipes.
 #[doc(hidden)]
 pub fn seed_ids_for_simulation(seed: u64) {
     SEEDED_IDS.with_borrow_mut(|rng| {
@@ -33,7 +36,7 @@ pub fn seed_ids_for_simulation(seed: u64) {
     });
 }
 
-/// `_c_<uuid>-`: what the name of every node made by the logical create `id` begins with.
+/// Returns `_c_<uuid>-`, the name prefix of every node created with the protection UUID `id`.
 pub fn prefix(id: Uuid) -> String {
     let mut text = [0; PREFIX_LEN];
     [
@@ -44,8 +47,9 @@ pub fn prefix(id: Uuid) -> String {
     .concat()
 }
 
-/// A UUID for the next attempt, where a node of the last one is still there and does not count. It has the version of the old one, by
-/// which its creator may know its nodes.
+/// Returns a replacement for `id`, for use when a stale node still has the old UUID.
+///
+/// The UUID version is preserved because the caller may use it to recognize its nodes.
 pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
     const VERSION_BYTE: usize = 6;
     let mut bytes = random_id().into_bytes();
@@ -53,7 +57,9 @@ pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
     Uuid::from_bytes(bytes)
 }
 
-/// The UUID in a protected name, or `None` where `name` is not one (Curator's `ProtectedUtils.isProtectedZNode`).
+/// Returns the UUID in a protected name, or `None` if `name` is not protected.
+///
+/// Corresponds to Curator's `ProtectedUtils.isProtectedZNode`.
 ///
 /// ```
 /// # use zk_client::protected;
@@ -69,11 +75,13 @@ pub fn id(name: &str) -> Option<Uuid> {
     let text = name
         .strip_prefix(PROTECTED_PREFIX)?
         .get(..PREFIX_LEN - PROTECTED_PREFIX.len() - 1)?;
-    // `try_parse` also takes braces and URNs; those have another length, so only the hyphenated form can pass here.
+    // `try_parse` also accepts braced UUIDs and URNs, but only the hyphenated form has this length.
     Uuid::try_parse(text).ok()
 }
 
-/// `name` without its protected prefix; other names are returned as they are (Curator's `ProtectedUtils.normalize`).
+/// Returns `name` without its protection prefix, or unchanged if it has none.
+///
+/// Corresponds to Curator's `ProtectedUtils.normalize`.
 pub fn normalize(name: &str) -> &str {
     if id(name).is_some() {
         &name[PREFIX_LEN..]
@@ -82,10 +90,10 @@ pub fn normalize(name: &str) -> &str {
     }
 }
 
-/// The node among `children` that the logical create `id` made, if one is there.
+/// Returns the child that was created with the protection UUID `id`, if any.
 ///
-/// A sequential create that was repeated although the first one had worked leaves two; the first in sequence order is
-/// the real one for every queue, so the smallest name is taken, however the server ordered the list.
+/// A sequential create that is retried after it has succeeded leaves two nodes. Recipes go by the
+/// first in sequence order, so the smallest name is returned regardless of the order of `children`.
 pub fn find<'a>(id: Uuid, children: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let prefix = prefix(id);
     children

@@ -1,8 +1,8 @@
-//! Reads that leave a watch, and watches that go on.
+//! Reads that set a one-shot watch, and persistent watches.
 //!
-//! The request and the registration go to the session as one: whether the watch exists is decided by the reply (an absent
-//! node gets an exists watch, but neither data nor child watch). The values that users hold are in [`watch`](crate::watch).
-//! It must not know the registry.
+//! The request and its watch registration go to the session task together, and the reply determines
+//! whether the watch is set: a missing node gets an exists watch, but no data or child watch. The
+//! types that deliver events are in [`watch`](crate::watch).
 
 use std::borrow::Cow;
 
@@ -40,28 +40,31 @@ macro_rules! watched {
 }
 
 watched! {
-    /// Asks whether a node is there, and watches. From [`Exists::watch`](super::Exists::watch).
+    /// An `exists` request that also sets a watch, created by
+    /// [`Exists::watch`](super::Exists::watch).
     WatchedExists
 }
 watched! {
-    /// Reads a node, and watches. From [`GetData::watch`](super::GetData::watch).
+    /// A `get_data` request that also sets a watch, created by
+    /// [`GetData::watch`](super::GetData::watch).
     WatchedGetData
 }
 watched! {
-    /// Lists children, and watches. From [`GetChildren::watch`](super::GetChildren::watch).
+    /// A `get_children` request that also sets a watch, created by
+    /// [`GetChildren::watch`](super::GetChildren::watch).
     WatchedGetChildren
 }
 
 impl WatchedExists<'_> {
-    /// The node's metadata, `None` if there is no node; and the watch, in both cases.
+    /// Returns the node's metadata, or `None` if it does not exist, along with the watch.
     ///
     /// # Errors
     ///
-    /// As [`Exists::send`](super::Exists::send). An error leaves no watch.
+    /// Same as [`Exists::send`](super::Exists::send). No watch is set on error.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(Option<Stat>, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         path.check_schema(self.client, OpCode::EXISTS, SchemaAction::Watch)?;
@@ -86,15 +89,15 @@ impl WatchedExists<'_> {
 into_future!(WatchedExists => (Option<Stat>, OneshotWatch));
 
 impl WatchedGetData<'_> {
-    /// The node's data and metadata, and the watch.
+    /// Returns the node's data and metadata, along with the watch.
     ///
     /// # Errors
     ///
-    /// As [`GetData::send`](super::GetData::send). An error leaves no watch.
+    /// Same as [`GetData::send`](super::GetData::send). No watch is set on error.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(NodeData, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         path.check_schema(self.client, OpCode::GET_DATA, SchemaAction::Watch)?;
@@ -116,15 +119,15 @@ impl WatchedGetData<'_> {
 into_future!(WatchedGetData => (NodeData, OneshotWatch));
 
 impl WatchedGetChildren<'_> {
-    /// The children's names and the node's metadata, and the watch.
+    /// Returns the child names and the node's metadata, along with the watch.
     ///
     /// # Errors
     ///
-    /// As [`GetChildren::send`](super::GetChildren::send). An error leaves no watch.
+    /// Same as [`GetChildren::send`](super::GetChildren::send). No watch is set on error.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(Children, OneshotWatch), Error> {
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         path.check_schema(self.client, OpCode::GET_CHILDREN2, SchemaAction::Watch)?;
@@ -146,7 +149,9 @@ impl WatchedGetChildren<'_> {
 
 into_future!(WatchedGetChildren => (Children, OneshotWatch));
 
-/// A watch that goes on, being described. From [`Client::watch`]; await it, or call [`send`](Self::send).
+/// Builder for a persistent watch, created by [`Client::watch`].
+///
+/// Await it directly or call [`send`](Self::send).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -160,8 +165,8 @@ into_future!(WatchedGetChildren => (Children, OneshotWatch));
 /// client.create("/app/config", "on").await?;
 /// while let Some(event) = changes.next().await {
 ///     match event.kind {
-///         EventKind::Gap => { /* events may be missing: read everything again */ }
-///         EventKind::Closed => println!("the session is over"),
+///         EventKind::Gap => { /* events may have been missed, so reread the subtree */ }
+///         EventKind::Closed => println!("session ended"),
 ///         kind => println!("{kind:?} {}", event.path),
 ///     }
 /// #   break;
@@ -179,15 +184,21 @@ pub struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    /// Watches everything below the path, too: it tells of nodes that come, go and change, but not of lists of children.
+    /// Also watches all descendants of the path.
+    ///
+    /// A recursive watch reports node creation, deletion and data changes, but not changes to child
+    /// lists.
     #[doc(alias = "PERSISTENT_RECURSIVE")]
     pub fn recursive(mut self) -> Self {
         self.recursive = true;
         self
     }
 
-    /// Lets so many events wait for their reader (at least one), instead of any number. Where more come, the reader finds a
-    /// [`Gap`](crate::EventKind::Gap) after those. Nothing is held up by a reader that is slow.
+    /// Limits the number of unread events that are buffered.
+    ///
+    /// The buffer is unbounded by default, and 0 is treated as 1. On overflow, further events are
+    /// dropped and the reader receives a [`Gap`](crate::EventKind::Gap) after the buffered ones. A
+    /// slow reader never blocks the client.
     pub fn buffer(mut self, events: usize) -> Self {
         self.buffer = Some(events);
         self
@@ -197,11 +208,12 @@ impl Watch<'_> {
     ///
     /// # Errors
     ///
-    /// A refused path; `UNIMPLEMENTED` from servers before 3.6; connection errors.
+    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Also fails on an invalid path or a
+    /// connection error.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<PersistentWatch, Error> {
         let path = ViewPath::new(self.client, OpCode::ADD_WATCH, self.path)?;
         path.check_schema(self.client, OpCode::ADD_WATCH, SchemaAction::Watch)?;
@@ -230,16 +242,19 @@ impl Watch<'_> {
 into_future!(Watch => PersistentWatch);
 
 impl Client {
-    /// Watches a path from now on, whether or not there is a node: itself and its list of children, or
-    /// [everything below](Watch::recursive).
+    /// Sets a persistent watch on a path, whether or not the node exists.
     ///
-    /// What happens while the connection is down is *not* told; see [the page on watches](crate::watch) for what is. A watch that is
-    /// to go on in the next session, too, is the `PersistentWatcher` of `zk-recipes`.
+    /// The watch covers the node and its child list, or the whole subtree if it is
+    /// [recursive](Watch::recursive). No events are delivered for nodes that this client is not
+    /// permitted to read.
     ///
-    /// Nodes that this client may not read are not told of.
+    /// Changes made while the client is disconnected are *not* reported. See the
+    /// [`watch`](crate::watch) module for the guarantees. The watch ends with the session; use
+    /// `PersistentWatcher` from `zk-recipes` for one that survives session expiry.
     ///
-    /// To have the newest data of nodes, use the `CuratorCache` of `zk-recipes`. For one node a one-shot watch and a loop are enough:
-    /// `examples/src/follow.rs` in the repository shows them.
+    /// To keep an up-to-date copy of node data, use `CuratorCache` from `zk-recipes`. For a single
+    /// node, a one-shot watch in a loop is enough, as shown in `examples/src/follow.rs` in the
+    /// repository.
     #[doc(alias("addWatch", "add_watch", "watches", "watchers"))]
     #[doc(alias("CuratorCache", "NodeCache", "PathChildrenCache", "TreeCache"))]
     pub fn watch<'a>(&'a self, path: impl IntoPath<'a>) -> Watch<'a> {

@@ -1,7 +1,7 @@
-//! The queue of background deletes, and the tickets that fill it if an operation does not end well.
+//! The background delete queue, and the guards that enqueue a job when an operation is abandoned.
 //!
-//! It is unbounded: it holds at most one job for each node that this client created and one for each guaranteed delete it
-//! began, and `Drop` has nobody to push back on.
+//! The queue is unbounded because `Drop` cannot wait for capacity. It holds at most one job per
+//! node that this client created, plus one per guaranteed delete.
 
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -12,44 +12,42 @@ use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
 use crate::view::View;
 
-/// Something that must be gone. Paths are the server's, without regard to any view, unless the job has one.
+/// A background delete. Paths are full server paths unless the job carries a view.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
-    /// Delete this node at this version (-1: any).
+    /// Deletes a single node.
     Delete {
-        /// The node.
         path: String,
-        /// Its version.
+        /// The expected version, or -1 for any.
         version: i32,
-        /// The only session in which it may be deleted; any if none is given.
+        /// If set, the node may only be deleted in this session.
         pinned_session: Option<SessionId>,
         /// Which node at the path to delete; `None` if the name is unique.
         identity: Option<NodeIdentity>,
     },
-    /// Delete this node with all below it.
+    /// Deletes a node and all of its descendants.
     DeleteRecursive {
-        /// The view that was asked: its schemas say what may be deleted, and it may be one of a single session.
+        /// The view that issued the delete. Its schemas and pinned session still apply.
         view: Box<View>,
-        /// The node, as the view shows it.
+        /// The path, relative to `view`.
         path: String,
-        /// Its version.
+        /// The expected version of the top node, or -1 for any.
         version: i32,
-        /// How many nodes one transaction deletes.
+        /// The maximum number of nodes deleted per transaction.
         batch: usize,
         /// Which node at the path to delete; `None` if the name is unique.
         identity: Option<NodeIdentity>,
     },
-    /// Find the node that a protected create with this UUID may have made, and delete it.
+    /// Finds and deletes any node left behind by a protected create.
     DeleteProtected {
-        /// Where it would be.
         parent: String,
-        /// What its name begins with.
+        /// The UUID in the node's protection prefix.
         id: Uuid,
     },
 }
 
 impl Job {
-    /// Deletes a node with a unique name, at any version and in any session.
+    /// Creates a job that deletes a uniquely named node, at any version and in any session.
     pub(crate) fn delete_unique(path: String) -> Self {
         Self::Delete {
             path,
@@ -64,7 +62,7 @@ impl Job {
     }
 }
 
-/// A job that is neither done nor refused. Dropped so, it is named: its client has ended.
+/// An unfinished job. Logs the job if it is dropped, which happens when the client shuts down.
 #[derive(Debug)]
 pub(crate) struct PendingJob(pub(super) Option<Job>);
 
@@ -79,31 +77,32 @@ impl Drop for PendingJob {
         if let Some(job) = self.0.take() {
             tracing::debug!(
                 ?job,
-                "a background delete ends with its client: the node stays unless it is ephemeral"
+                "client closed before a background delete finished; the node remains unless it is \
+                 ephemeral"
             );
         }
     }
 }
 
-/// The way into the worker's queue. Cheap to clone.
+/// The sending half of the worker's queue. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Reaper {
     queue: mpsc::UnboundedSender<PendingJob>,
 }
 
 impl Reaper {
-    /// The queue and its other end, for the [worker](super::worker::run).
+    /// Creates the queue and returns it with the receiver for the [worker](super::worker::run).
     pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<PendingJob>) {
         let (queue, jobs) = mpsc::unbounded_channel();
         (Self { queue }, jobs)
     }
 
-    /// Leaves a job to the worker. Never blocks. After the client's end it is only logged: the session is over.
+    /// Enqueues a job without blocking. If the client has shut down, the job is only logged.
     pub(crate) fn push(&self, job: Job) {
         drop(self.queue.send(PendingJob(Some(job))));
     }
 
-    /// A job that is left to the worker unless it is disarmed first.
+    /// Returns a guard that enqueues `job` on drop unless it is disarmed first.
     pub(crate) fn cleanup_guard(&self, job: Job) -> CleanupGuard {
         CleanupGuard {
             armed: Some((self.clone(), job)),
@@ -111,15 +110,15 @@ impl Reaper {
     }
 }
 
-/// A job that becomes the worker's when this value is dropped: the safety line of an operation under way.
+/// A guard that enqueues its job on drop, to clean up after a failed or canceled operation.
 #[derive(Debug)]
-#[must_use = "a ticket that is dropped at once hands its job to the worker"]
+#[must_use = "dropping the guard immediately enqueues its cleanup job"]
 pub(crate) struct CleanupGuard {
     armed: Option<(Reaper, Job)>,
 }
 
 impl CleanupGuard {
-    /// The job turned out to be unnecessary.
+    /// Discards the job without running it.
     pub(crate) fn disarm(mut self) {
         self.armed = None;
     }
@@ -133,7 +132,10 @@ impl Drop for CleanupGuard {
     }
 }
 
-/// Whether another attempt may do better: a server that takes no writes now is left for one that does, or joins its ensemble.
+/// Returns whether a background delete should be retried after `error`.
+///
+/// This includes `NOT_READ_ONLY`, because either the client will move to a read-write server or the
+/// server will rejoin the quorum.
 pub(crate) fn is_retryable(error: &Error) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }

@@ -1,4 +1,4 @@
-//! The worker that finishes background deletes: one task for each session's client, and how users give it a node.
+//! The per-client worker that runs background deletes, and the public methods that enqueue them.
 
 use std::time::Duration;
 
@@ -13,24 +13,29 @@ use crate::ops::delete::NodeIdentity;
 use crate::ops::{ANY_VERSION, join, protected};
 use crate::view::View;
 
-/// How many jobs are under way at once.
 const MAX_CONCURRENT_JOBS: usize = 32;
-/// The wait after a failure that may pass without a change of the connection's state (a moved session, a throttled
-/// server). Doubles up to the longest.
+/// Base of the exponential backoff for errors that can clear without a change in connection state,
+/// such as a moved session or throttling.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// After this long without an answer the attempt is dropped and begun anew: an attempt holds the client, and a client
-/// that everybody else let go must end.
+/// Timeout after which an attempt is dropped and restarted.
+///
+/// An attempt holds a strong reference to the client, so without a timeout it could keep the client
+/// alive after all other handles have been dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Leaves a node to the client's background worker, which deletes it, any version, through lost connections until it
-    /// is gone, the server refuses for good, or the client is closed. For `Drop`: never blocks, never fails, needs no
-    /// runtime. The worker's queue is unbounded, so give it only nodes that you created.
+    /// Deletes a node in the background, regardless of its version.
     ///
-    /// The worker deletes the node that it finds on its first attempt, and spares any later one.
-    /// For an ephemeral node whose path other clients reuse, call this on a view
-    /// [of its session](Self::with_session): the worker then stops when that session ends.
+    /// This method never blocks, never fails and needs no runtime, so it can be called from `Drop`.
+    /// The client's worker retries across reconnects until the node is gone, the server returns a
+    /// permanent error, or the client is closed. The worker's queue is unbounded, so only pass
+    /// nodes that you created.
+    ///
+    /// The worker deletes the node that it finds on its first attempt, but not one that is later
+    /// recreated at the same path. For an ephemeral node whose path other clients reuse, call this
+    /// on a view [pinned to the node's session](Self::with_session), so that the worker stops when
+    /// that session ends.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -54,9 +59,11 @@ impl Client {
         });
     }
 
-    /// Like [`delete_in_background`](Self::delete_in_background), for a node with a
-    /// [unique name](crate::Delete::unique_name). It is deleted without being read first, and
-    /// in any session, even if this view is bound to one.
+    /// Like [`delete_in_background`](Self::delete_in_background), but for a node with a [unique
+    /// name](crate::Delete::unique_name).
+    ///
+    /// The node is deleted without being read first, and in any session, even if this view is
+    /// pinned to one.
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
         let path = self
             .view()
@@ -66,9 +73,9 @@ impl Client {
     }
 }
 
-/// The worker. Ends when the last handle of the client is gone, or the client is closed.
+/// Runs the worker until the client is closed or its last handle is dropped.
 ///
-/// Holds no strong handle of the client while it waits: it must not keep alive what it serves.
+/// While idle, the worker holds only a weak reference so that it does not keep the client alive.
 pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: WeakClient) {
     let mut running = JoinSet::new();
     loop {
@@ -76,7 +83,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
             biased;
             Some(finished) = running.join_next() => {
                 if let Err(error) = finished {
-                    tracing::error!(%error, "a background delete ended abnormally");
+                    tracing::error!(%error, "background delete task panicked or was canceled");
                 }
             }
             job = jobs.recv(), if running.len() < MAX_CONCURRENT_JOBS => match job {
@@ -87,7 +94,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
     }
 }
 
-/// Repeats one job until it is settled.
+/// Retries a job until it succeeds, fails permanently or the client shuts down.
 async fn run_job(pending: PendingJob, client: WeakClient) {
     let mut failures = 0u32;
     while let Some(job) = &pending.0 {
@@ -95,7 +102,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
             Some(client) => client.state_changes(),
             None => return,
         };
-        // Without a strong handle: a client that was let go while disconnected must not be held by its own worker.
+        // Wait without a strong reference, so that a client dropped while disconnected can shut
+        // down.
         if states
             .wait_for(|state| state.is_connected())
             .await
@@ -109,7 +117,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
         let bare = strong.bare_view();
         let attempt = attempt(&bare, job);
         let result = match job {
-            // It takes as long as there are nodes, and would never come to an end if it began anew all the time.
+            // A large subtree can take arbitrarily long, and might never finish if a timeout kept
+            // restarting the attempt.
             Job::DeleteRecursive { .. } => tokio::select! {
                 biased;
                 result = attempt => Some(result),
@@ -120,19 +129,20 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
         match result {
             Some(Ok(())) => return pending.complete(),
             Some(Err(error)) if !is_retryable(&error) => {
-                strong.report_background_error("a background delete is given up", error);
+                strong.report_background_error("background delete failed permanently", error);
                 return pending.complete();
             }
             Some(Err(error)) => {
-                tracing::debug!(?job, %error, "a background delete will be repeated");
+                tracing::debug!(?job, %error, "background delete failed; retrying");
             }
             None => tracing::debug!(
                 ?job,
-                "a background delete had no answer and will be repeated"
+                "background delete timed out or lost its connection; retrying"
             ),
         }
         drop((bare, strong));
-        // The first repetition goes out with the next connection; the others must not hammer a server that refuses.
+        // The first retry is sent as soon as the client is connected. Later ones back off to avoid
+        // hammering the server.
         if failures > 0 {
             let backoff = MIN_BACKOFF
                 .saturating_mul(1 << failures.min(10))
@@ -143,7 +153,7 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
     }
 }
 
-/// One attempt. Success is a node that is not there, or that must not be deleted any more.
+/// Makes one attempt at a job. Succeeds if the node is gone or must no longer be deleted.
 async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
     match job {
         Job::Delete {
@@ -178,7 +188,8 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
         Job::DeleteProtected { parent, id } => {
-            // A create that the session's former server still passed on is committed before this sync is answered.
+            // Sync first, so that any create forwarded by the previous server is committed and
+            // visible.
             client.sync(parent).await?;
             let children = match client.get_children(parent).send().await {
                 Ok(children) => children.names,
@@ -194,7 +205,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
     }
 }
 
-/// What was to happen in one session or not at all is settled when that is over.
+/// Treats session expiry as success for a job that is pinned to that session.
 fn ignore_pinned_expiry(deleted: Result<(), Error>, is_pinned: bool) -> Result<(), Error> {
     match deleted {
         Err(error) if is_pinned && matches!(error.kind(), ErrorKind::SessionExpired) => Ok(()),

@@ -1,48 +1,62 @@
-//! When to try again, how long to wait before, and what must never be tried again.
+//! Retry policies and the rules for which operations are safe to retry.
 //!
-//! Three things that Curator keeps in one loop are apart here:
+//! This module separates three concerns that Curator combines in one loop:
 //!
-//! * **How long to wait** is a [`RetryPolicy`]: a pure function of the attempt and of the time since the first one. It
-//!   knows no client, no clock and no sleep. Curator's family is here under Curator's names; any iterator of
-//!   [`Duration`](std::time::Duration)s and any of `backon`'s builders makes one too ([`Delays`]).
-//! * **What may be repeated** is decided by [`RetryWhen`] and by what the error knows of its own outcome (the table below).
-//! * **The loop** is [`Retry`]: policy, deadline, sleep.
+//! * A [`RetryPolicy`] decides **how long to wait**. It is a pure function of the attempt number
+//!   and the elapsed time. Curator's policies are available under similar names, and [`Delays`]
+//!   adapts any iterator of [`Duration`](std::time::Duration)s or any `backon` builder.
+//! * [`RetryWhen`] and the error's outcome decide **what may be retried**, as described below.
+//! * [`Retry`] is **the loop** that applies the policy, sleeps and enforces the deadline.
 //!
 //! # By default
 //!
-//! A client repeats what is safe for everybody, up to ten times, after waits of at most a second: reads, and writes that say
-//! that they may be repeated (`protected`, `idempotent`). Two errors are final: no server was found for as long as a request
-//! [waits for one](crate::ClientBuilder::connection_timeout), and a write that was not sent because an earlier write was lost with
-//! the connection. Repeated, the later one might happen without the earlier one.
+//! A client retries reads, and writes marked `protected` or `idempotent`, up to ten times with a
+//! backoff of at most one second. Two errors are not retried:
 //!
-//! A request that is not sent yet needs no repetition: it waits for the next connection, and for the next session.
+//! * No server was reachable within the [connection
+//!   timeout](crate::ClientBuilder::connection_timeout).
+//! * A write was not sent because an earlier write was lost with the connection. Retrying could
+//!   apply the later write without the earlier one.
 //!
-//! [`ClientBuilder::retry`](crate::ClientBuilder::retry) and [`Client::with_retry`](crate::Client::with_retry) set a policy instead,
-//! `without_retries` on either makes the first error final. A policy of your own also repeats the two errors above; requests
-//! that it repeats at the same time come in any order.
+//! A request that has not been sent yet needs no retry. It waits for the next connection or, if
+//! necessary, the next session.
+//!
+//! Use [`ClientBuilder::retry`](crate::ClientBuilder::retry) or
+//! [`Client::with_retry`](crate::Client::with_retry) to set a custom policy, or `without_retries`
+//! on either type to disable retries. A custom policy also retries the two errors above, and
+//! requests that it retries concurrently may be reordered.
 //!
 //! # What is retried
 //!
-//! An error is worth another attempt only if [`Error::is_transient`](crate::Error::is_transient) says so (connection
-//! lost, session moved, …: conditions that pass). Codes such as `NO_NODE` or `BAD_VERSION` are answers, and are never
-//! retried. Of the retryable ones, an error whose outcome is *not done* is retried for every operation. With an *unknown*
-//! outcome (the request was written, its reply never came) it depends on the operation:
+//! Only [transient](crate::Error::is_transient) errors, such as connection loss or a moved session,
+//! are retried. Codes such as `NO_NODE` and `BAD_VERSION` are definitive and never retried.
 //!
-//! | operation | on an unknown outcome |
-//! |---|---|
-//! | reads, `sync`, `check`-only multi, `multi_read`, watches | repeated: nothing can change twice |
-//! | `create`, protected | the node is looked for by its prefix, in the same session only; found: success; absent: repeated |
-//! | `create`, not protected | reported: a sequential node might be made twice, a plain one would answer `NODE_EXISTS` for our own node |
-//! | `create().idempotent()`, not sequential | repeated; `NODE_EXISTS` on a repeat is read back: version 0 and equal bytes are success |
-//! | `set_data`, with or without version | reported: a repeat would bump the version twice, undo a later writer, or see `BAD_VERSION` from our own write |
-//! | `set_data().idempotent()` | repeated; `BAD_VERSION` on a repeat is read back: version + 1 and equal bytes are success |
-//! | `delete`, with or without version | reported: a repeat could delete a node that another client made meanwhile |
-//! | `delete().idempotent()` | repeated if the path still has the same node; `NO_NODE` is success, as with `quietly` |
-//! | `delete().guaranteed()` | reported, and the path goes to the background worker |
-//! | `set_acl`, `reconfig`, `multi` with a write | reported |
+//! If a request that failed with a transient error is known *not* to have been applied, any
+//! operation can be retried. If its outcome is *unknown*, because it was sent but no reply arrived,
+//! the behavior depends on the operation:
 //!
-//! The number of attempts and the elapsed time are those of one call: operations made of several requests (parents,
-//! recursive deletes) share one budget, so policies do not multiply.
+//! * Reads, `sync`, `multi_read`, watches and a `multi` of only checks are retried, since they
+//!   change nothing.
+//! * A protected `create` searches for the node by its prefix and succeeds if it finds it (an
+//!   ephemeral node must belong to the current session). Otherwise, it is retried.
+//! * An unprotected `create` returns the error. A retry could create a sequential node twice, or
+//!   fail with `NODE_EXISTS` because of the first attempt.
+//! * `create().idempotent()` (non-sequential only) is retried. On `NODE_EXISTS`, it reads the node
+//!   and succeeds if the version is 0 and the data matches.
+//! * `set_data` returns the error, with or without a version. A retry could increment the version
+//!   twice, overwrite a later write, or fail with `BAD_VERSION` because of the first attempt.
+//! * `set_data().idempotent()` is retried. On `BAD_VERSION`, it reads the node and succeeds if the
+//!   version is the expected one plus 1 and the data matches.
+//! * `delete` returns the error, with or without a version. A retry could delete a node that
+//!   another client has created since.
+//! * `delete().idempotent()` is retried if the path still holds the same node. As with `quietly`,
+//!   `NO_NODE` counts as success.
+//! * `delete().guaranteed()` returns the error and hands the delete to the background worker.
+//! * `set_acl`, `reconfig` and a `multi` that contains a write return the error.
+//!
+//! Attempts and elapsed time are counted per call. An operation that takes several requests, such
+//! as creating parents or deleting recursively, shares one retry budget among them, so retries do
+//! not multiply.
 
 mod policy;
 mod run;

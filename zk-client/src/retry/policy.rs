@@ -1,8 +1,9 @@
-//! Retry policies: how long to wait before the next attempt, if there is one.
+//! Retry policies, which decide whether to retry and how long to wait first.
 //!
-//! Pure: a policy is asked with the number of attempts already repeated and the time since the first one, and answers
-//! the same for the same question (jitter included: it comes from a seed in the policy). It must not know what is being
-//! retried, nor sleep. All arithmetic saturates: no policy overflows, however long it runs.
+//! A policy is a pure function of the retry count and the elapsed time. Even jitter is
+//! deterministic, because it is derived from a seed stored in the policy. Policies never sleep and
+//! are independent of the operation being retried. All arithmetic saturates, so a policy cannot
+//! overflow however long it runs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,10 +11,11 @@ use std::time::Duration;
 
 use backon::BackoffBuilder;
 
-/// How long to wait before another attempt: a pure function.
+/// A pure function that determines the delay before each retry.
 ///
-/// `attempt` counts the retries already made (0 when the first attempt has just failed), `elapsed` is the time since the
-/// first attempt began. `None` ends the loop, and the error of the last attempt is what the caller gets.
+/// `attempt` is the number of retries made so far, which is 0 after the first failure. `elapsed` is
+/// the time since the first attempt started. Returning `None` stops retrying, and the caller
+/// receives the error from the last attempt.
 ///
 /// ```
 /// use std::time::Duration;
@@ -24,7 +26,7 @@ use backon::BackoffBuilder;
 /// assert_eq!(policy.delay(2, Duration::ZERO), None);
 /// ```
 pub trait RetryPolicy: fmt::Debug + Send + Sync {
-    /// The wait before retry number `attempt` (from 0), or `None` to give up.
+    /// Returns the delay before retry number `attempt` (zero-based), or `None` to give up.
     fn delay(&self, attempt: u32, elapsed: Duration) -> Option<Duration>;
 }
 
@@ -40,7 +42,7 @@ impl<P: RetryPolicy + ?Sized> RetryPolicy for Box<P> {
     }
 }
 
-/// At most `n` retries with the same wait before each (Curator's `RetryNTimes`).
+/// A policy that retries a fixed number of times with a constant delay (Curator's `RetryNTimes`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryNTimes {
     retries: u32,
@@ -48,7 +50,9 @@ pub struct RetryNTimes {
 }
 
 impl RetryNTimes {
-    /// `retries` may be 0: then the first error is final.
+    /// Creates a policy that retries up to `retries` times, waiting `sleep` before each retry.
+    ///
+    /// If `retries` is 0, the first error is final.
     pub const fn new(retries: u32, sleep: Duration) -> Self {
         Self { retries, sleep }
     }
@@ -60,14 +64,14 @@ impl RetryPolicy for RetryNTimes {
     }
 }
 
-/// One retry (Curator's `RetryOneTime`).
+/// A policy that retries once (Curator's `RetryOneTime`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryOneTime {
     sleep: Duration,
 }
 
 impl RetryOneTime {
-    /// Waits `sleep` before the only retry.
+    /// Creates a policy that waits `sleep` before its only retry.
     pub const fn new(sleep: Duration) -> Self {
         Self { sleep }
     }
@@ -79,18 +83,22 @@ impl RetryPolicy for RetryOneTime {
     }
 }
 
-/// Retries until it works, or until a deadline of [`Retry`](super::Retry) or the end of the client stops it (Curator's
-/// `RetryForever`).
+/// A policy that retries indefinitely with a constant delay (Curator's `RetryForever`).
+///
+/// Retries still stop at the [`Retry`](super::Retry) deadline or when the client is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryForever {
     sleep: Duration,
 }
 
 impl RetryForever {
-    /// The shortest wait, so that "for ever" is never a busy loop.
+    /// The minimum delay, which prevents a busy loop.
     pub const MIN_SLEEP: Duration = Duration::from_millis(1);
 
-    /// Waits `sleep` before each retry; less than [`MIN_SLEEP`](Self::MIN_SLEEP) is raised to it (Curator refuses 0).
+    /// Creates a policy that waits `sleep` before each retry.
+    ///
+    /// Delays shorter than [`MIN_SLEEP`](Self::MIN_SLEEP) are raised to it, whereas Curator rejects
+    /// a delay of 0.
     pub const fn new(sleep: Duration) -> Self {
         if sleep.as_nanos() < Self::MIN_SLEEP.as_nanos() {
             Self {
@@ -108,9 +116,9 @@ impl RetryPolicy for RetryForever {
     }
 }
 
-/// Retries while less than a total time has gone by (Curator's `RetryUntilElapsed`).
+/// A policy that retries until a time limit is reached (Curator's `RetryUntilElapsed`).
 ///
-/// Curator sleeps once more before it notices that the time is over; this one does not.
+/// Unlike Curator, it does not sleep once more before giving up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryUntilElapsed {
     total: Duration,
@@ -118,7 +126,7 @@ pub struct RetryUntilElapsed {
 }
 
 impl RetryUntilElapsed {
-    /// A retry is granted while `elapsed < total`; it starts `sleep` later.
+    /// Creates a policy that retries after a delay of `sleep` as long as `elapsed < total`.
     pub const fn new(total: Duration, sleep: Duration) -> Self {
         Self { total, sleep }
     }
@@ -130,11 +138,14 @@ impl RetryPolicy for RetryUntilElapsed {
     }
 }
 
-/// Growing waits with full jitter: `base * max(1, random in 0..2^(n+1))`, at most `max_retries` times (Curator's
-/// `ExponentialBackoffRetry`).
+/// Exponential backoff with full jitter (Curator's `ExponentialBackoffRetry`).
 ///
-/// The randomness comes from a seed taken at construction, one draw per attempt number: two clients spread out, and one
-/// policy gives the same answer to the same question.
+/// The delay before retry `n` is `base * max(1, random in 0..2^(n+1))`, for up to `max_retries`
+/// retries.
+///
+/// The jitter is derived from the attempt number and a seed chosen at construction. Separately
+/// constructed policies therefore spread out their retries, while a given policy always returns the
+/// same delay for the same attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "ExponentialBackoffRetry")]
 pub struct ExponentialBackoff {
@@ -145,13 +156,13 @@ pub struct ExponentialBackoff {
 }
 
 impl ExponentialBackoff {
-    /// Curator's upper limit of one wait, 2^31 - 1 ms (24.8 days).
+    /// The upper limit on a single delay: 2^31 - 1 ms (24.8 days), as in Curator.
     pub const DEFAULT_CAP: Duration = Duration::from_millis(i32::MAX as u64);
-    /// Beyond this exponent the range of the jitter no longer grows (Curator pins retries to the same number; ours
-    /// go on with the widest range).
+    /// The exponent at which the jitter range stops growing. Curator caps the retry count here, but
+    /// this policy keeps retrying with the widest range.
     const MAX_EXPONENT: u32 = 30;
 
-    /// Waits grow from `base`; after `max_retries` retries the error is final.
+    /// Creates a policy whose delay grows from `base`, for up to `max_retries` retries.
     pub fn new(base: Duration, max_retries: u32) -> Self {
         Self {
             base,
@@ -161,7 +172,7 @@ impl ExponentialBackoff {
         }
     }
 
-    /// The same with a seed of the caller's: for tests that must repeat.
+    /// Sets the jitter seed, for reproducible tests.
     #[must_use]
     pub const fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
@@ -170,7 +181,8 @@ impl ExponentialBackoff {
 
     fn uncapped(&self, attempt: u32) -> Duration {
         let range = 1u32 << attempt.saturating_add(1).min(Self::MAX_EXPONENT);
-        // A generator per question keeps the policy a pure function; the multiplier spreads neighbouring attempts.
+        // A fresh RNG per call keeps the policy pure. The multiplier decorrelates adjacent
+        // attempts.
         let mut rng = fastrand::Rng::with_seed(
             self.seed.wrapping_add(
                 u64::from(attempt)
@@ -188,7 +200,7 @@ impl RetryPolicy for ExponentialBackoff {
     }
 }
 
-/// [`ExponentialBackoff`] whose waits never exceed a limit of the caller's (Curator's `BoundedExponentialBackoffRetry`).
+/// [`ExponentialBackoff`] with a maximum delay (Curator's `BoundedExponentialBackoffRetry`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "BoundedExponentialBackoffRetry")]
 pub struct BoundedExponentialBackoff {
@@ -196,7 +208,8 @@ pub struct BoundedExponentialBackoff {
 }
 
 impl BoundedExponentialBackoff {
-    /// Waits grow from `base` to at most `cap`; after `max_retries` retries the error is final.
+    /// Creates a policy whose delay grows from `base` to at most `cap`, for up to `max_retries`
+    /// retries.
     pub fn new(base: Duration, cap: Duration, max_retries: u32) -> Self {
         Self {
             inner: ExponentialBackoff {
@@ -206,7 +219,7 @@ impl BoundedExponentialBackoff {
         }
     }
 
-    /// The same with a seed of the caller's: for tests that must repeat.
+    /// Sets the jitter seed, for reproducible tests.
     #[must_use]
     pub const fn seed(mut self, seed: u64) -> Self {
         self.inner.seed = seed;
@@ -220,11 +233,12 @@ impl RetryPolicy for BoundedExponentialBackoff {
     }
 }
 
-/// A policy out of a sequence of waits: one of `backon`'s builders, or any cloneable iterator of [`Duration`]s. The end
-/// of the sequence ends the retries.
+/// A policy that takes its delays from a `backon` builder or a cloneable iterator of [`Duration`]s.
 ///
-/// Each question builds the sequence anew and takes its n-th element, so the sequence should be cheap to step: with
-/// a hundred retries that is some five thousand steps in all, nothing beside the waits themselves.
+/// Retries stop when the sequence ends.
+///
+/// Each lookup rebuilds the sequence and advances to its nth element, so iteration should be cheap.
+/// A hundred retries take about 5,000 steps in total, which is negligible compared to the delays.
 ///
 /// ```
 /// use std::time::Duration;
@@ -244,7 +258,7 @@ pub struct Delays<B> {
 }
 
 impl<B: BackoffBuilder + Clone> Delays<B> {
-    /// Takes the builder or iterator; it is cloned for each question.
+    /// Creates a policy from a builder or iterator, which is cloned for each lookup.
     pub const fn new(sequence: B) -> Self {
         Self { sequence }
     }
@@ -336,7 +350,7 @@ mod tests {
                 let base = Duration::from_millis(base);
                 let widest = base.saturating_mul(1 << (attempt + 1).min(30)).min(ExponentialBackoff::DEFAULT_CAP);
                 prop_assert!(delay >= base.min(ExponentialBackoff::DEFAULT_CAP) && delay <= widest);
-                // Pure: asked again, the same answer.
+                // The policy is pure, so the same attempt yields the same delay.
                 prop_assert_eq!(policy.delay(attempt, Duration::MAX), Some(delay));
             }
         }
@@ -358,7 +372,7 @@ mod tests {
         let distinct: std::collections::BTreeSet<_> = (0..32).map(at).collect();
         assert!(
             distinct.len() > 24,
-            "32 clients share {} delays",
+            "32 seeds produced only {} distinct delays",
             distinct.len()
         );
     }

@@ -1,7 +1,7 @@
-//! The retry loop: asks the policy, sleeps, keeps the deadline.
+//! The retry loop, which consults the policy, sleeps and enforces the deadline.
 //!
-//! Knows the clock of the runtime and the two questions that an [`Error`] answers (may it pass? was anything done?). It
-//! must not know operations: what may be repeated is handed in as a [`RetryWhen`].
+//! The loop only looks at whether an [`Error`] is transient and what its outcome is. Each operation
+//! declares whether it is idempotent by passing a [`RetryWhen`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,32 +15,36 @@ use super::policy::{BoundedExponentialBackoff, RetryPolicy};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::liveness::Liveness;
 
-/// What an operation allows after an attempt whose outcome is unknown.
+/// The condition under which an operation may be retried after a transient error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryWhen {
-    /// Repeat only what is known not to have happened.
+    /// Retry only if the failed attempt is known not to have been applied.
     IfNotDone,
-    /// The operation may run twice without harm (reads; writes that recognise their own work).
+    /// Retry even if the outcome is unknown. Suitable for reads and idempotent writes.
     Always,
 }
 
 impl RetryWhen {
-    /// Whether `error` leaves room for another attempt; the policy may still say no.
+    /// Returns whether `error` may be retried. The policy can still decide to give up.
     ///
-    /// Pure: this is the table of the [module page](super), without the rows that look a node up.
+    /// This implements the rules in the [module documentation](super), except for those that read a
+    /// node back.
     pub fn allows(self, error: &Error) -> bool {
         error.is_transient() && (self == Self::Always || error.outcome() == Outcome::NotDone)
     }
 }
 
-/// A policy with a deadline: what [`Client::with_retry`](crate::Client::with_retry) applies to every operation of a view, and
-/// what [`run`](Self::run) applies to a future of the caller's.
+/// A retry policy with an optional deadline.
+///
+/// Use [`Client::with_retry`](crate::Client::with_retry) to apply it to every operation of a view,
+/// or [`run`](Self::run) to apply it to your own future.
 ///
 /// ```
 /// use std::time::Duration;
 /// use zk_client::retry::{ExponentialBackoff, Retry};
 ///
-/// let retry = Retry::new(ExponentialBackoff::new(Duration::from_millis(50), 8)).deadline(Duration::from_secs(10));
+/// let policy = ExponentialBackoff::new(Duration::from_millis(50), 8);
+/// let retry = Retry::new(policy).deadline(Duration::from_secs(10));
 /// # let _ = retry;
 /// ```
 #[derive(Clone, Debug)]
@@ -51,7 +55,7 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// A loop under `policy`, without a deadline.
+    /// Creates a retry loop that follows `policy` and has no deadline.
     pub fn new(policy: impl RetryPolicy + 'static) -> Self {
         Self {
             policy: Arc::new(policy),
@@ -59,18 +63,23 @@ impl Retry {
         }
     }
 
-    /// Ends the whole call, waits included, `timeout` its start. An attempt that is under way at that moment is dropped; its
-    /// outcome is then unknown and the error says so.
+    /// Limits the total duration of a call, including delays between attempts, to `timeout`.
+    ///
+    /// An attempt that is in flight at the deadline is dropped, and the error reports an unknown
+    /// outcome.
     #[must_use]
     pub fn deadline(mut self, timeout: Duration) -> Self {
         self.deadline = Some(timeout);
         self
     }
 
-    /// Runs `attempt` until it succeeds, fails for good, or the policy or the deadline ends it. Repeats only errors that
-    /// say that nothing was done; use [`run_idempotent`](Self::run_idempotent) for work that may be done twice.
+    /// Runs `attempt` until it succeeds, fails permanently, or the policy or deadline stops it.
     ///
-    /// Operations inside `attempt` should come from a client without a policy of its own, or the attempts multiply.
+    /// An attempt is retried only if it is known not to have been applied. Use
+    /// [`run_idempotent`](Self::run_idempotent) for work that is safe to repeat.
+    ///
+    /// Operations inside `attempt` should use a client that has no retry policy set, or the retries
+    /// multiply.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -89,12 +98,13 @@ impl Retry {
     ///
     /// # Errors
     ///
-    /// The error of the last attempt; or one of kind [`DeadlineExceeded`](crate::ErrorKind::DeadlineExceeded), where the
-    /// deadline cut an attempt off.
+    /// Returns the error from the last attempt, or
+    /// [`DeadlineExceeded`](crate::ErrorKind::DeadlineExceeded) if the deadline interrupted an
+    /// attempt.
     ///
     /// # Cancellation
     ///
-    /// As the attempt that is under way.
+    /// Dropping the future drops the current attempt, so this is cancel safe if `attempt` is.
     #[doc(alias = "callWithRetry")]
     pub async fn run<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
     where
@@ -103,15 +113,16 @@ impl Retry {
         self.run_with(RetryWhen::IfNotDone, attempt).await
     }
 
-    /// As [`run`](Self::run) for work that may be done twice: an unknown outcome is repeated as well.
+    /// Like [`run`](Self::run), but also retries attempts with an unknown outcome.
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run). The outcome is that of all attempts: unknown, if it was once.
+    /// Same as [`run`](Self::run). The error's outcome covers all attempts: if any of them had an
+    /// unknown outcome, so does the error.
     ///
     /// # Cancellation
     ///
-    /// As the attempt that is under way.
+    /// Dropping the future drops the current attempt, so this is cancel safe if `attempt` is.
     pub async fn run_idempotent<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -152,7 +163,7 @@ impl<P: RetryPolicy + 'static> From<P> for Retry {
     }
 }
 
-/// A wait on another runtime, which ends with this value.
+/// A timer task on the client's runtime that is aborted on drop.
 struct AbortOnDrop(JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -161,34 +172,34 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// The deadline came first.
 #[derive(Debug)]
 struct DeadlineExceeded;
 
-/// What the loop decided about an error.
 #[derive(Debug)]
 pub(crate) enum RetryDecision {
-    /// The wait is over: try again.
+    /// The backoff has elapsed and the next attempt can start.
     Retry,
-    /// This is what the caller gets.
+    /// The error is final and should be returned to the caller.
     GiveUp(Error),
 }
 
-/// What a client does about errors that may pass.
+/// How a client handles transient errors.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum RetryMode {
-    /// What is safe for everybody: see the [module page](super).
+    /// The conservative default described in the [module documentation](super).
     #[default]
     Standard,
-    /// The first error is final.
+    /// No retries.
     Off,
-    /// The caller's own policy.
+    /// A user-supplied policy.
     Policy(Retry),
 }
 
 impl RetryMode {
-    /// The longest wait of the standard policy, and how often it repeats: some five seconds altogether. Only a connection
-    /// that is lost again each time uses them up; the wait for a connection is not among them.
+    /// Parameters of the standard policy, whose delays add up to about five seconds.
+    ///
+    /// Time spent waiting for a connection does not count, so the retries only run out if the
+    /// connection keeps dropping.
     const STANDARD_BASE: Duration = Duration::from_millis(10);
     const STANDARD_CAP: Duration = Duration::from_secs(1);
     const STANDARD_MAX_RETRIES: u32 = 10;
@@ -202,24 +213,26 @@ impl RetryMode {
         .delay(attempt, Duration::ZERO)
     }
 
-    /// Notes the beginning of a call, where the policy or a deadline asks for it.
+    /// Returns the current time if a custom policy or deadline needs the start time of the call.
     pub(crate) fn start_time(&self) -> Option<Instant> {
         matches!(self, Self::Policy(_)).then(Instant::now)
     }
 
-    /// The end of a call that began then, whatever is under way.
+    /// Returns the deadline, if any, of a call that started at `started_at`.
     pub(crate) fn deadline(&self, started_at: Option<Instant>) -> Option<Instant> {
         let Self::Policy(retry) = self else {
             return None;
         };
-        // A deadline beyond what the clock can express is none.
+        // A deadline that overflows `Instant` is treated as no deadline.
         started_at?.checked_add(retry.deadline?)
     }
 
-    /// Whether the standard policy repeats after this error.
+    /// Returns whether the standard policy retries `error`.
     ///
-    /// A change that is known not to have happened because its connection or session was lost stood behind another one that
-    /// was lost with it: repeated, it might happen without that one (fs C18). Whoever found no server has waited long enough.
+    /// If a write fails with connection or session loss and outcome `NotDone`, it was queued after
+    /// another write that was lost. Retrying could apply it without the earlier one (fs C18).
+    /// `Unreachable` is final because the request has already waited for the full connection
+    /// timeout.
     fn standard_allows(retry_when: RetryWhen, error: &Error) -> bool {
         retry_when.allows(error)
             && match error.kind() {
@@ -232,19 +245,21 @@ impl RetryMode {
     }
 }
 
-/// Attempts and time left of one call. An operation of several requests passes one budget through all of them.
+/// The retries and time remaining for one call, shared by all requests of that operation.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     retries: RetryMode,
-    /// As [`RetryMode::start_time`] noted it.
+    /// The value returned by [`RetryMode::start_time`].
     started_at: Option<Instant>,
     attempt: u32,
-    /// Where waits are timed, because a call may be awaited where there is no clock; and what tells that this runtime stands still.
+    /// The client's runtime, and the liveness state that signals when it stalls. Backoff timers run
+    /// there because the caller's executor may not provide timers.
     runtime: Option<(Handle, Arc<Liveness>)>,
 }
 
 impl RetryBudget {
-    /// For a call whose beginning was [noted](RetryMode::start_time).
+    /// Creates a budget that sleeps on `runtime`. `started_at` comes from
+    /// [`RetryMode::start_time`].
     pub(crate) fn new(
         retries: &RetryMode,
         started_at: Option<Instant>,
@@ -259,7 +274,7 @@ impl RetryBudget {
         }
     }
 
-    /// The same for a call that waits on the runtime on which it is awaited.
+    /// Creates a budget that starts now and sleeps on the caller's runtime.
     fn on_current_runtime(retries: RetryMode) -> Self {
         Self {
             started_at: retries.start_time(),
@@ -269,12 +284,11 @@ impl RetryBudget {
         }
     }
 
-    /// The end of the call, whatever is under way then.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.retries.deadline(self.started_at)
     }
 
-    /// Runs one attempt, at most until the deadline.
+    /// Runs one attempt, canceling it at the deadline.
     async fn run_until_deadline<T>(
         &self,
         request: impl Future<Output = T>,
@@ -287,7 +301,7 @@ impl RetryBudget {
         }
     }
 
-    /// Waits as the policy says and spends one retry, or hands `error` back.
+    /// Spends one retry and sleeps for the policy's delay, or gives up and returns `error`.
     pub(crate) async fn backoff(&mut self, error: Error, retry_when: RetryWhen) -> RetryDecision {
         let delay = match &self.retries {
             RetryMode::Standard if RetryMode::standard_allows(retry_when, &error) => {
@@ -308,10 +322,15 @@ impl RetryBudget {
             self.deadline()
                 .is_none_or(|deadline| wake.is_some_and(|wake| wake < deadline)),
         ) else {
-            // The next attempt could not start before the deadline: tell the caller now.
+            // The next attempt could not start before the deadline, so fail now.
             return RetryDecision::GiveUp(error);
         };
-        tracing::debug!(attempt = self.attempt, ?delay, %error, "will retry");
+        tracing::debug!(
+            attempt = self.attempt,
+            ?delay,
+            %error,
+            "transient error; retrying after backoff"
+        );
         match &self.runtime {
             None => tokio::time::sleep_until(wake).await,
             Some((runtime, liveness)) => {
@@ -324,7 +343,8 @@ impl RetryBudget {
                     () = stalled => false,
                 };
                 if !woken {
-                    // The client's runtime has ended, and the client with it; or nobody drives it, and no attempt would be sent.
+                    // The client's runtime has shut down or stalled, so a retry would never be
+                    // sent.
                     return RetryDecision::GiveUp(error);
                 }
             }
@@ -353,7 +373,9 @@ mod tests {
         Error::server(OpCode::SET_DATA, Some("/a".to_owned()), ErrorCode::NO_AUTH)
     }
 
-    /// Runs attempts that fail as `error` says; returns how many there were, and the time they took.
+    /// Retries an operation that always fails with `error`.
+    ///
+    /// Returns the number of attempts, the elapsed time and the final error.
     async fn run_failing(
         retry: &Retry,
         retry_when: RetryWhen,
@@ -423,7 +445,7 @@ mod tests {
         assert_eq!((attempts, elapsed), (3, SECOND * 4));
         assert!(
             error.is_transient(),
-            "the caller gets the last attempt's error: {error}"
+            "expected the last attempt's error, got: {error}"
         );
     }
 

@@ -1,7 +1,9 @@
-//! A client of the fake server, through its public interface: `ops_*` is about operations, `session_*` about the session under
-//! them. One program, since each is linked with the whole client.
+//! Integration tests of the client's public API against the fake server.
+//!
+//! The `ops_*` modules cover operations, and the `session_*` modules cover session management. They
+//! share one test binary so that the client is linked only once.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod ops_cancel;
 mod ops_create;

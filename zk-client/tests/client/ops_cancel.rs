@@ -1,14 +1,14 @@
-//! What the sections *Cancellation* promise, with futures dropped at every await point.
+//! Cancellation guarantees, checked by dropping futures at every await point.
 
 use crate::support::{connect, connect_retrying};
 use testkit::cancel::{drop_at, drop_points};
 use testkit::fake::{FakeServer, Fault};
 use zk_client::{Client, CreateMode, OpCode};
 
-/// More than any operation below needs; each loop checks that its longest run got to the end.
+/// An upper bound on the number of polls that any operation in this file needs to complete.
 const MAX_POLLS: usize = 24;
 
-/// The session still matches replies with requests (fs C11).
+/// Asserts that the session still matches replies to requests (fs C11).
 async fn assert_session_usable(client: &Client, fake: &FakeServer) {
     let expected = fake.tree(|tree| tree.nodes["/known"].data.clone());
     assert_eq!(client.get_data("/known").await.unwrap().data, expected);
@@ -64,8 +64,10 @@ async fn fs_r6_canceled_protected_create_leaves_no_orphan() {
             client.delete(&created.unwrap().path).await.unwrap();
         }
         assert_session_usable(&client, &fake).await;
-        fake.wait_until("no node is left", |fake| fake.children("/locks").is_empty())
-            .await;
+        fake.wait_until("no lock node remains", |fake| {
+            fake.children("/locks").is_empty()
+        })
+        .await;
     }
     assert!(finished > 0);
 }
@@ -92,8 +94,10 @@ async fn fs_r6_canceled_protected_create_with_lost_reply_leaves_no_orphan() {
                 .unwrap();
         }
         assert_session_usable(&client, &fake).await;
-        fake.wait_until("no node is left", |fake| fake.children("/") == ["known"])
-            .await;
+        fake.wait_until("no lock node remains", |fake| {
+            fake.children("/") == ["known"]
+        })
+        .await;
         fake.clear_faults();
     }
     assert!(finished > 0);
@@ -110,10 +114,12 @@ async fn canceled_guaranteed_delete_completes_in_background() {
         );
         let _ = drop_at(client.delete("/gone").guaranteed().send(), drop_point).await;
         if polled {
-            fake.wait_until("the node is gone", |fake| fake.children("/") == ["known"])
-                .await;
+            fake.wait_until("the node is deleted", |fake| {
+                fake.children("/") == ["known"]
+            })
+            .await;
         } else {
-            // Never polled, never begun.
+            // The future was never polled, so the delete never started.
             client.delete("/gone").await.unwrap();
         }
         assert_session_usable(&client, &fake).await;
@@ -137,7 +143,7 @@ async fn canceled_multi_is_atomic() {
         let children = fake.children("/");
         assert!(
             children == ["known"] || fake.children("/m") == ["n"],
-            "half a transaction after {drop_point:?}: {children:?}"
+            "multi was partially applied when dropped at {drop_point:?}: {children:?}"
         );
         client.delete("/m").with_children().quietly().await.unwrap();
     }
@@ -170,11 +176,13 @@ async fn canceled_guaranteed_recursive_delete_completes_in_background() {
             drop_point,
             testkit::cancel::DropPoint::AfterPoll(0) | testkit::cancel::DropPoint::OnWake(0)
         ) {
-            // Never polled, never begun.
+            // The future was never polled, so the delete never started.
             client.delete("/t").with_children().await.unwrap();
         }
-        fake.wait_until("the nodes are gone", |fake| fake.children("/") == ["known"])
-            .await;
+        fake.wait_until("the subtree is deleted", |fake| {
+            fake.children("/") == ["known"]
+        })
+        .await;
         assert_session_usable(&client, &fake).await;
     }
 }

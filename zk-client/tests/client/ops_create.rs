@@ -1,4 +1,5 @@
-//! `create`: kinds, parents, protection, and what lost replies and lost sessions leave behind.
+//! Tests of `create`: modes, parent creation, protection, and recovery from lost replies and
+//! session expiry.
 
 use std::time::Duration;
 
@@ -74,7 +75,7 @@ async fn invalid_create_fails_without_sending_request() {
         assert!(error.to_string().contains("create"), "{error}");
     }
     assert_eq!(fake.requests(), []);
-    // A sequential node may be all suffix.
+    // The name of a sequential node may consist of the sequence number alone.
     let created = client
         .create("/", "")
         .mode(CreateMode::PersistentSequential)
@@ -121,7 +122,7 @@ async fn missing_parents_are_created_with_requested_mode_and_acl() {
 async fn fs_r20_vanishing_parents_are_recreated_up_to_limit() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
-    // The sweeper takes the container away between its creation and that of the child, three times.
+    // Simulate the server's container cleanup deleting the parent before the child is created.
     fake.inject_fault(CREATE, Fault::MutateBefore(Box::new(|_| {})));
     for _ in 0..3 {
         fake.inject_fault(
@@ -187,13 +188,17 @@ async fn fs_c2_protected_create_finds_its_node_after_lost_reply() {
         .unwrap();
     let names = fake.children("/");
     assert_eq!(names, [created.path.name().unwrap()]);
-    // One prefix, put there once (CURATOR-190).
+    // The protection prefix must be added only once (CURATOR-190).
     assert_eq!(protected::normalize(&names[0]), "lock-0000000000");
     assert_eq!(
         created.stat,
         fake.tree(|tree| tree.stat(created.path.as_str()).unwrap())
     );
-    assert_eq!(fake.request_count(CREATE), 1, "found, not made again");
+    assert_eq!(
+        fake.request_count(CREATE),
+        1,
+        "the create must not be resent"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,7 +236,7 @@ async fn fs_c2_unprotected_create_reports_unknown_outcome_after_lost_reply() {
     assert_eq!(
         (fake.children("/").len(), fake.request_count(CREATE)),
         (1, 1),
-        "nothing was asked twice"
+        "the create must not be resent"
     );
 }
 
@@ -247,13 +252,14 @@ async fn fs_c3_protected_create_ignores_node_of_expired_session() {
         .protected_with(id)
         .await
         .unwrap();
-    // Another UUID, and still of the version by which the caller knows its nodes.
+    // The replacement UUID keeps the original's version, which callers use to recognize their
+    // nodes.
     let name = created.path.name().unwrap();
     let new_id = protected::id(name).unwrap();
     assert!(new_id != id && new_id.get_version_num() == 8, "{name}");
     assert_eq!(created.stat.ephemeral_owner, client.session_id());
-    // The old session's node is helped away, whenever the server gets to it.
-    fake.wait_until("only the new node is left", |fake| {
+    // The expired session's node is eventually deleted.
+    fake.wait_until("only the new node remains", |fake| {
         fake.children("/") == [created.path.name().unwrap()]
     })
     .await;
@@ -272,8 +278,10 @@ async fn failed_protected_create_deletes_orphan_in_background() {
         .await
         .unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    fake.wait_until("the orphan is gone", |fake| fake.children("/").is_empty())
-        .await;
+    fake.wait_until("the orphan is deleted", |fake| {
+        fake.children("/").is_empty()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -287,7 +295,7 @@ async fn idempotent_create_accepts_only_its_own_node() {
         ("/a", 2)
     );
 
-    // Somebody else's node, made while we were away.
+    // Another client creates the node while this client is disconnected.
     fake.inject_fault(CREATE, Fault::DisconnectBefore);
     fake.inject_fault(
         CREATE,
@@ -298,7 +306,7 @@ async fn idempotent_create_accepts_only_its_own_node() {
     let error = client.create("/b", "mine").idempotent().await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS));
 
-    // There from the start: not ours, whatever its bytes.
+    // A node that existed before the first attempt is a conflict even if its data matches.
     let error = client.create("/a", "mine").idempotent().await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS));
 }
@@ -351,10 +359,10 @@ async fn session_bound_view_fails_after_session_expires() {
     let session = client.session_id();
     let view = client.with_session(session);
     view.create("/a", "").await.unwrap();
-    // One that waits for a connection while the session ends.
+    // The session expires while a request is waiting for a connection.
     fake.set_accepting(false);
     fake.disconnect_all();
-    fake.wait_until("a lost connection", |_| client.healthy_for().is_zero())
+    fake.wait_until("the connection is lost", |_| client.healthy_for().is_zero())
         .await;
     let waiting = tokio::spawn({
         let view = view.clone();
@@ -365,8 +373,10 @@ async fn session_bound_view_fails_after_session_expires() {
     fake.set_accepting(true);
     let late = waiting.await.unwrap();
     assert!(matches!(late.kind(), ErrorKind::SessionExpired), "{late}");
-    fake.wait_until("a new session", |_| client.session_id() != session)
-        .await;
+    fake.wait_until("a new session is established", |_| {
+        client.session_id() != session
+    })
+    .await;
     let before = fake.requests().len();
     let error = view.create("/b", "").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
@@ -374,7 +384,7 @@ async fn session_bound_view_fails_after_session_expires() {
         (error.outcome(), error.is_transient()),
         (Outcome::NotDone, false)
     );
-    assert_eq!(fake.requests().len(), before, "something was sent");
+    assert_eq!(fake.requests().len(), before, "no request must be sent");
     client.create("/b", "").await.unwrap();
 }
 
@@ -393,7 +403,7 @@ async fn or_set_data_updates_existing_node() {
         .mode(CreateMode::PersistentSequential);
     let error = sequential.or_set_data().await.unwrap_err();
     assert!(
-        error.to_string().contains("always makes a new node"),
+        error.to_string().contains("always creates a new node"),
         "{error}"
     );
 }

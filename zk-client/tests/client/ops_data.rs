@@ -1,4 +1,4 @@
-//! Reads and writes of one node, deletes, multis, views: answers, errors, what is repeated and what is not.
+//! Tests of reads, writes, deletes, multis and views: results, errors and retry behavior.
 
 use std::time::Duration;
 
@@ -140,7 +140,8 @@ async fn fs_r18_idempotent_set_data_is_applied_once() {
         .unwrap();
     assert_eq!((stat.version, fake.request_count(OpCode::SET_DATA)), (1, 2));
 
-    // Applied, then overwritten by another before the repeat: nobody can tell, and the error says so.
+    // The write is applied, but another client overwrites it before the retry. The client cannot
+    // determine whether its write took effect, so the outcome is unknown.
     fake.inject_fault(OpCode::SET_DATA, Fault::DisconnectAfter);
     fake.inject_fault(
         OpCode::SET_DATA,
@@ -159,7 +160,7 @@ async fn fs_r18_idempotent_set_data_is_applied_once() {
         (Some(ErrorCode::BAD_VERSION), Outcome::Unknown)
     );
 
-    // A plain conflict stays one.
+    // Without a lost reply, a version conflict means that the write was not applied.
     let error = client
         .set_data("/a", "late")
         .version(0)
@@ -172,7 +173,7 @@ async fn fs_r18_idempotent_set_data_is_applied_once() {
     );
 }
 
-/// The last attempt was refused, or never sent; the first one worked.
+/// The first attempt may have been applied even though the last one was rejected or never sent.
 #[tokio::test(start_paused = true)]
 async fn fs_r18_outcome_stays_unknown_when_retry_fails() {
     let fake = FakeServer::start().await;
@@ -207,7 +208,7 @@ async fn fs_r18_outcome_stays_unknown_when_retry_fails() {
         (Some(ErrorCode::BAD_VERSION), Outcome::Unknown)
     );
 
-    // What is below is gone, and the node itself is refused.
+    // The children are deleted, but the server rejects the delete of the node itself.
     client.create("/b/below", "").await.unwrap();
     fake.set_rejected(Some((OpCode::DELETE, ErrorCode::NO_AUTH)));
     let error = client.delete("/b").with_children().await.unwrap_err();
@@ -229,16 +230,16 @@ async fn fs_r5_guaranteed_delete_survives_connection_loss() {
     assert_eq!(
         error.outcome(),
         Outcome::Unknown,
-        "the caller is told all the same"
+        "the caller must still see the failure"
     );
-    fake.wait_until("the worker deletes it", |fake| {
+    fake.wait_until("the background delete completes", |fake| {
         fake.children("/").is_empty()
     })
     .await;
     assert_eq!(fake.request_count(OpCode::DELETE), 3);
 }
 
-/// The worker goes on with the whole subtree, and with the rules of the view that was asked.
+/// The background delete must cover the whole subtree and use the settings of the original view.
 #[tokio::test(start_paused = true)]
 async fn guaranteed_recursive_delete_survives_connection_loss() {
     let fake = FakeServer::start().await;
@@ -257,16 +258,16 @@ async fn guaranteed_recursive_delete_survives_connection_loss() {
             fake.inject_fault(op, Fault::DisconnectBefore);
         }
         let delete = view.delete("/t").with_children().guaranteed();
-        // Reads are repeated: then there is nothing to report.
+        // Reads are retried, so a failed `get_children` never reaches the caller.
         let result = delete.await;
         assert_eq!(result.is_ok(), op == OpCode::GET_CHILDREN2, "{result:?}");
-        fake.wait_until("the worker deletes it", |fake| {
+        fake.wait_until("the background delete completes", |fake| {
             fake.children("/app").is_empty()
         })
         .await;
         fake.clear_faults();
     }
-    // The version is that of the node itself, as without the worker.
+    // As in a foreground delete, the version applies only to the root of the subtree.
     create_subtree();
     fake.inject_fault(OpCode::MULTI, Fault::DisconnectBefore);
     let mut errors = client.background_errors();
@@ -304,13 +305,13 @@ async fn guaranteed_delete_does_not_retry_server_errors() {
             .code(),
         Some(ErrorCode::BAD_VERSION)
     );
-    // Anything in the worker's queue would come before the answer to this.
+    // Any delete queued above would be sent before this one completes.
     client.delete_in_background(zpath!("/a/b"));
-    fake.wait_until("the background delete", |fake| {
+    fake.wait_until("the background delete completes", |fake| {
         fake.children("/a").is_empty()
     })
     .await;
-    // The missing node was noticed before a delete was sent.
+    // The client detected the missing node without sending a delete for it.
     assert_eq!(fake.request_count(OpCode::DELETE), 3);
 }
 
@@ -331,7 +332,7 @@ async fn only_idempotent_pipelined_write_is_retried_after_connection_loss() {
     assert_eq!(fake.children("/"), ["third"]);
 }
 
-/// Others may have made a node of that name by then.
+/// Another client may have created a node at the same path by then.
 #[tokio::test(start_paused = true)]
 async fn session_bound_guaranteed_delete_is_dropped_after_expiry() {
     let fake = FakeServer::start().await;
@@ -345,16 +346,19 @@ async fn session_bound_guaranteed_delete_is_dropped_after_expiry() {
     let error = this_session.delete("/a").guaranteed().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     fake.expire_all();
-    // Behind the other one in the worker's queue.
+    // This delete is queued after the session-bound one.
     client.delete_in_background(zpath!("/b"));
     fake.set_accepting(true);
-    fake.wait_until("the background delete", |fake| fake.children("/") == ["a"])
-        .await;
+    fake.wait_until("the background delete completes", |fake| {
+        fake.children("/") == ["a"]
+    })
+    .await;
     assert_ne!(client.session_id(), session);
     assert_eq!(fake.request_count(OpCode::DELETE), 2);
 }
 
-/// A server that takes no writes is no refusal: the client looks for one that does, and may be at it already.
+/// `NotReadOnly` is transient: the client looks for a read-write server and may already have found
+/// one.
 #[tokio::test(start_paused = true)]
 async fn background_delete_is_retried_while_server_is_read_only() {
     let fake = FakeServer::start().await;
@@ -367,12 +371,12 @@ async fn background_delete_is_retried_while_server_is_read_only() {
         Some(ErrorCode::NOT_READ_ONLY)
     );
     client.delete_in_background(zpath!("/b"));
-    fake.wait_until("both were tried again", |fake| {
+    fake.wait_until("both deletes are retried", |fake| {
         fake.request_count(OpCode::DELETE) >= 5
     })
     .await;
     fake.set_rejected(None);
-    fake.wait_until("the background deletes", |fake| {
+    fake.wait_until("both background deletes complete", |fake| {
         fake.children("/").is_empty()
     })
     .await;
@@ -442,7 +446,10 @@ async fn multi_returns_typed_result_for_each_handle() {
         ),
         (5, 1, "/a/n-0000000000")
     );
-    assert_eq!(results[plain].stat, None, "servers before 3.9 send none");
+    assert_eq!(
+        results[plain].stat, None,
+        "servers before 3.9 return no stat for a create in a multi"
+    );
     assert_eq!(
         results[container].stat.map(|stat: Stat| stat.czxid),
         Some(results.zxid())
@@ -478,7 +485,7 @@ async fn failed_multi_identifies_operation_and_changes_nothing() {
     );
     assert_eq!(
         error.to_string(),
-        "multi, operation 2 of 3: set_data \"/missing\": the node does not exist"
+        "multi, operation 2 of 3: set_data \"/missing\": the node does not exist (NoNode)"
     );
     assert!(std::error::Error::source(&error).is_none());
     let error = zk_client::Error::from(error);
@@ -490,7 +497,7 @@ async fn failed_multi_identifies_operation_and_changes_nothing() {
     let bad = multi.create("no-slash", "").handle();
     let error = multi.commit().await.unwrap_err();
     assert!(error.is_caused_by(bad) && !error.is_caused_by(missing) && error.code().is_none());
-    // Each option counts whenever it is set: a sequential node may end in a slash.
+    // Validation takes the options into account: the trailing slash is valid for a sequential node.
     let mut multi = client.multi();
     let with_ttl = multi.create("/t", "").ttl(Duration::from_secs(1)).handle();
     multi.create("/", "").mode(CreateMode::PersistentSequential);
@@ -498,10 +505,14 @@ async fn failed_multi_identifies_operation_and_changes_nothing() {
     assert!(error.is_caused_by(with_ttl), "{error}");
     assert_eq!(
         error.to_string(),
-        "multi, operation 1 of 2: create \"/t\": a time to live needs mode() with CreateMode::PersistentWithTtl or \
-         PersistentSequentialWithTtl"
+        "multi, operation 1 of 2: create \"/t\": a TTL requires a TTL mode; call mode() with \
+         CreateMode::PersistentWithTtl or PersistentSequentialWithTtl"
     );
-    assert_eq!(fake.request_count(OpCode::MULTI), 1, "nothing was sent");
+    assert_eq!(
+        fake.request_count(OpCode::MULTI),
+        1,
+        "invalid multis must not be sent"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -557,7 +568,7 @@ async fn namespace_is_stripped_from_all_returned_paths() {
     assert_eq!(
         app.get_ephemerals("/").await.unwrap().len(),
         1,
-        "whole components only"
+        "the namespace must match whole path components only"
     );
     let mut multi = app.multi();
     let handle = multi.create("/m", "").handle();
@@ -571,7 +582,7 @@ async fn namespace_is_stripped_from_all_returned_paths() {
     );
     assert_eq!(app.get_children("/").await.unwrap().names, ["l", "m"]);
 
-    // A namespace's ancestors are made like any other's.
+    // Missing ancestors of the namespace root are created like any other parent.
     let deep = client.with_namespace("/other/y").unwrap();
     deep.create("/a/b", "")
         .with_container_parents()

@@ -1,4 +1,4 @@
-//! Watches as values: what fires them, what a lost connection and a lost session do, and that dropping unregisters.
+//! Tests of watches: triggers, connection loss, session expiry and removal on drop.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ async fn fs_c10_watch_event_is_delivered_before_write_reply() {
     for round in 1..100 {
         let (_, mut changed) = client.get_data("/a").watch().await.unwrap();
         client.set_data("/a", round.to_string()).await.unwrap();
-        // Not awaited: it must be ready now.
+        // Poll only once: the event must already be available.
         let event = std::future::poll_fn(|cx| {
             std::task::Poll::Ready(match std::pin::Pin::new(&mut changed).poll(cx) {
                 std::task::Poll::Ready(event) => Some(event),
@@ -123,7 +123,7 @@ async fn untriggered_watch_survives_reconnect() {
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     fake.disconnect_all();
-    // Answered on the new connection, so the watches are back.
+    // The reply arrives on the new connection, so the watches have been restored by then.
     client.sync("/").await.unwrap();
     fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     assert_eq!(
@@ -146,7 +146,8 @@ async fn fs_c9_retry_sets_watch_after_lost_reply() {
     );
 }
 
-/// A reader that stands still for two timeouts: the session goes on, pings flow, and no event is lost.
+/// While the consumer stalls for two session timeouts, pings must continue and no event may be
+/// lost.
 #[tokio::test(start_paused = true)]
 async fn fs_c12_unread_watch_does_not_block_session() {
     let fake = FakeServer::start().await;
@@ -163,10 +164,13 @@ async fn fs_c12_unread_watch_does_not_block_session() {
     for _ in 0..changes {
         fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     }
-    // Then silence, but for pings: without their answers the connection would be given up, and the watch tell of a gap.
+    // Only pings are exchanged from here on. If their replies were blocked, the client would drop
+    // the connection and the watch would report a gap.
     let start = tokio::time::Instant::now();
-    fake.wait_until("two timeouts", |_| start.elapsed() >= timeout * 2)
-        .await;
+    fake.wait_until("two session timeouts have elapsed", |_| {
+        start.elapsed() >= timeout * 2
+    })
+    .await;
     assert_eq!(client.exists("/a").await.unwrap().unwrap().version, changes);
     assert_eq!(client.session_id(), session);
     for _ in 0..changes {
@@ -249,7 +253,7 @@ async fn dropped_watches_are_removed_from_server() {
         fake.request_count(OpCode::REMOVE_WATCHES) == 1
     })
     .await;
-    // Another watch still needs the one at the server.
+    // The second data watch keeps the server-side watch registered.
     assert!(client.check_watches("/a", WatcherType::Data).await.unwrap());
     drop(second);
     fake.wait_until("the data watch is removed", |fake| {
@@ -288,7 +292,7 @@ async fn canceled_reads_do_not_leak_watches() {
         let _ = testkit::cancel::drop_at(client.exists("/nope").watch().send(), drop_point).await;
         let _ = testkit::cancel::drop_at(client.watch("/a").send(), drop_point).await;
         for path in ["/a", "/nope"] {
-            fake.wait_until("no watch is left", |fake| fake.watches(path) == 0)
+            fake.wait_until("no watch remains", |fake| fake.watches(path) == 0)
                 .await;
         }
         client.sync("/").await.unwrap();

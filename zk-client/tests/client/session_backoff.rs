@@ -1,6 +1,6 @@
-//! Servers that take the session and are of no use: they are asked ever less often, and found again when they recover.
+//! Reconnect backoff against servers that accept the session and then fail.
 //!
-//! On a stopped clock, over streams in memory: a minute of reconnects takes no time.
+//! The tests use paused time and in-memory streams, so a minute of reconnects runs instantly.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use zk_client::{Client, ErrorCode, EventKind, OpCode};
 use crate::support::connect;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// 200 ms doubled up to 5 s, with half of each left to chance: some 20 in a minute. Without growth it would be 1200.
+/// The delay doubles from 200 ms to 5 s, half of it random, which gives about 20 handshakes per
+/// minute. A constant delay would give 1200.
 const MAX_HANDSHAKES_PER_MINUTE: usize = 30;
-/// The longest wait, with the jitter of a loss.
+/// The maximum backoff plus the reconnect jitter.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(5_200);
 
-/// Counts the handshakes of a minute, then lets the server recover, and waits for an answer.
+/// Asserts that the client backs off for a minute and reconnects once `recover` fixes the server.
 async fn assert_backs_off_then_recovers(
     fake: &FakeServer,
     client: &Client,
@@ -39,7 +40,7 @@ async fn assert_backs_off_then_recovers(
         recovered_at.elapsed()
     );
     assert_eq!(client.session_id(), session);
-    // All is well: the next loss is followed by an attempt at once.
+    // The backoff has been reset, so the client reconnects promptly after the next disconnect.
     let before = fake.handshakes();
     fake.disconnect_all();
     let disconnected_at = Instant::now();
@@ -59,7 +60,7 @@ async fn fs_c8_client_backs_off_when_server_rejects_set_watches() {
     let (_, watch) = client.exists("/a").watch().await.unwrap();
     fake.set_rejected(Some((OpCode::SET_WATCHES, ErrorCode::MARSHALLING_ERROR)));
     assert_backs_off_then_recovers(&fake, &client, || fake.set_rejected(None)).await;
-    // The watch has come through it all.
+    // The watch survived all the reconnects.
     client.create("/a", "").await.unwrap();
     assert_ne!(watch.await.kind, EventKind::Closed);
 }

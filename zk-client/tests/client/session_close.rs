@@ -1,4 +1,4 @@
-//! How a client ends: closed, let go, cancelled; and that nothing of it stays behind.
+//! Closing, dropping or canceling a client must not leak tasks or sessions.
 
 use std::time::Duration;
 
@@ -14,12 +14,16 @@ fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-/// Waits until as many tasks live as before: the client's own, and the server's for its connections.
+/// Waits until the client's tasks and the server's connection tasks have exited.
 async fn wait_for_task_count(expected: usize) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while alive_tasks() != expected {
         let now = tokio::time::Instant::now();
-        assert!(now < deadline, "{} tasks, {expected} before", alive_tasks());
+        assert!(
+            now < deadline,
+            "{} tasks are alive, expected {expected}",
+            alive_tasks()
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -42,12 +46,12 @@ async fn fs_c16_close_releases_session_watches_and_tasks() {
     assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
     assert_eq!(client.state(), SessionState::Closed);
-    // Again is no error; the handles may stay.
+    // `close` is idempotent, and the tasks exit even though a handle still exists.
     client.close().await.unwrap();
     wait_for_task_count(before).await;
 }
 
-/// Whoever waits for errors would wait for ever, as long as there is any handle.
+/// Otherwise a listener would wait forever while any client handle exists.
 #[tokio::test(start_paused = true)]
 async fn background_error_stream_ends_on_close() {
     let fake = FakeServer::start().await;
@@ -79,7 +83,7 @@ async fn fs_c16_dropping_last_handle_closes_session() {
     assert_eq!(
         fake.request_count(OpCode::CLOSE_SESSION),
         0,
-        "a view holds the session"
+        "a view must keep the session open"
     );
     drop(view);
     wait_for_task_count(before).await;
@@ -100,7 +104,7 @@ async fn fs_c16_drop_while_disconnected_leaks_nothing() {
     fake.set_accepting(false);
     fake.disconnect_all();
     crate::support::wait_disconnected(&client).await;
-    // A request that waits for a connection is dropped with its future.
+    // Dropping the future cancels a request that is waiting for a connection.
     assert!(
         tokio::time::timeout(Duration::from_millis(20), client.exists("/").send())
             .await
@@ -108,7 +112,7 @@ async fn fs_c16_drop_while_disconnected_leaks_nothing() {
     );
     drop(client);
     wait_for_task_count(before).await;
-    // Once more, with a server that is back soon: the session does not outlive its client by its timeout.
+    // If the server comes back soon, the client closes the session instead of leaving it to expire.
     fake.set_accepting(true);
     let client = connect(&fake).await;
     let closed = fake.request_count(OpCode::CLOSE_SESSION);
@@ -119,7 +123,7 @@ async fn fs_c16_drop_while_disconnected_leaks_nothing() {
     fake.set_accepting(true);
     wait_for_task_count(before).await;
     assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), closed + 1);
-    // Never connected at all.
+    // Drop a client that never connected.
     fake.set_accepting(false);
     let client = builder_via(fake.proxy()).start().unwrap();
     drop(client);
@@ -130,13 +134,13 @@ async fn fs_c16_drop_while_disconnected_leaks_nothing() {
 async fn fs_c16_close_handles_in_flight_requests_lost_reply_and_reconnect() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
-    // Requests in flight are answered before the close.
+    // In-flight requests complete before the session closes.
     let client = connect(&fake).await;
     let create = client.create("/a", "").send();
     let (created, closed) = tokio::join!(create, client.close());
     created.unwrap();
     closed.unwrap();
-    // The answer never comes.
+    // The server never replies to the close request.
     let client = builder_via(fake.proxy()).session_timeout(Duration::from_millis(900));
     let client = client.connect().await.unwrap();
     fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
@@ -145,7 +149,7 @@ async fn fs_c16_close_handles_in_flight_requests_lost_reply_and_reconnect() {
         (error.op(), error.outcome()),
         (OpCode::CLOSE_SESSION, Outcome::Unknown)
     );
-    // While reconnecting: on the next connection.
+    // A close during a reconnect is sent on the next connection.
     let client = connect(&fake).await;
     let closes = fake.request_count(OpCode::CLOSE_SESSION);
     fake.disconnect_all();

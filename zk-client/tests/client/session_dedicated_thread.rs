@@ -1,4 +1,4 @@
-//! A client whose session runs on a thread of its own.
+//! Tests of clients whose session runs on a dedicated thread.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use testkit::fake::FakeServer;
 use tokio::runtime::{Builder, Runtime};
 use zk_client::{Client, CreateMode, ErrorKind, OpCode, SessionState};
 
-/// A server on a runtime of its own, which goes on.
+/// Starts a server on a separate runtime, which keeps running in the background.
 fn start_server() -> (Runtime, FakeServer) {
     let server_runtime = Builder::new_multi_thread()
         .worker_threads(1)
@@ -17,7 +17,7 @@ fn start_server() -> (Runtime, FakeServer) {
     (server_runtime, fake)
 }
 
-/// A client of a runtime that has no other thread.
+/// Connects a client with a dedicated thread from a current-thread runtime.
 fn connect(fake: &FakeServer) -> (Runtime, Client) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let builder = Client::builder(fake.addr.to_string()).unwrap();
@@ -34,7 +34,7 @@ fn session_survives_blocked_runtime() {
     let (runtime, client) = connect(&fake);
     let session = client.session_id();
     runtime.block_on(async {
-        // No await, while the server answers so many pings; each of them is sent some time after the last one.
+        // Block the runtime until three pings have completed. Each reply increases `healthy_for`.
         let (mut ping_replies, mut healthy_for) = (0, client.healthy_for());
         while ping_replies < 3 {
             assert_eq!(client.state().session_id(), Some(session));
@@ -55,10 +55,10 @@ fn session_closes_on_runtime_shutdown_drop_or_close() {
     let create = first.create("/mine", "").mode(CreateMode::Ephemeral);
     runtime.block_on(create.send()).unwrap();
     drop(runtime);
-    // The runtime has waited for that.
+    // Runtime shutdown waits for the dedicated thread to close the client.
     assert_eq!(first.state(), SessionState::Closed);
     let wait_for_closes = |count| {
-        server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
+        server_runtime.block_on(fake.wait_until("the session is closed", |fake| {
             fake.request_count(OpCode::CLOSE_SESSION) == count
         }));
     };
@@ -82,5 +82,5 @@ fn session_closes_on_runtime_shutdown_drop_or_close() {
 async fn dedicated_thread_is_rejected_when_time_is_paused() {
     let builder = Client::builder("nowhere").unwrap().dedicated_thread();
     let error = builder.start().unwrap_err();
-    assert!(error.to_string().contains("own_thread()"), "{error}");
+    assert!(error.to_string().contains("dedicated_thread()"), "{error}");
 }

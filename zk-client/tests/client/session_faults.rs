@@ -1,4 +1,5 @@
-//! Connections that break: at every byte of a request and of a reply, without an answer, at the start, for too long.
+//! Connection faults: disconnects at every byte offset, missing replies, unusable hosts and long
+//! outages.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use zk_client::{
     Client, Error, ErrorKind, EventKind, ExpiryPolicy, OpCode, Outcome, SessionId, SessionState,
 };
 
-/// Longer than any create's frame below.
+/// An upper bound on the size of the create requests in this file.
 const MAX_FRAME_BYTES: usize = 100;
 
-/// TLS, and whatever writes in blocks, may take bytes and keep them.
+/// TLS and other buffered streams may accept bytes without sending them.
 #[tokio::test]
 async fn buffered_custom_stream_is_flushed() {
     let fake = FakeServer::start().await;
@@ -48,10 +49,12 @@ async fn wait_for_state(
 ) -> SessionState {
     let mut states = client.state_changes();
     let reached = tokio::time::timeout(Duration::from_secs(10), states.wait_for(predicate)).await;
-    reached.expect("the state is reached").unwrap()
+    reached
+        .expect("the client reaches the expected state")
+        .unwrap()
 }
 
-/// A create through the proxy; true if it was answered.
+/// Creates a node through the proxy, checks the outcome, and returns whether the reply arrived.
 async fn create_and_check(fake: &FakeServer, client: &Client, proxy: &Proxy, path: &str) -> bool {
     let session = client.session_id();
     let result = client.create(path, "data").send().await;
@@ -59,7 +62,7 @@ async fn create_and_check(fake: &FakeServer, client: &Client, proxy: &Proxy, pat
     if let Err(error) = &result {
         assert!(is_connection_loss(error), "{error}");
     }
-    // The next request works, in the same session, and answers what was asked.
+    // The next request must succeed in the same session and get the matching reply.
     let exists = client.exists(path).await.unwrap().is_some();
     assert_eq!(client.session_id(), session);
     let request = (OpCode::CREATE2, path.to_owned());
@@ -68,9 +71,12 @@ async fn create_and_check(fake: &FakeServer, client: &Client, proxy: &Proxy, pat
         .iter()
         .filter(|entry| **entry == request)
         .count();
-    assert!(arrived <= 1, "sent {arrived} times");
+    assert!(arrived <= 1, "the create was sent {arrived} times");
     assert_eq!(exists, arrived == 1);
-    assert!(exists || result.is_err(), "a success that did not happen");
+    assert!(
+        exists || result.is_err(),
+        "the create succeeded but the node does not exist"
+    );
     result.is_ok()
 }
 
@@ -83,7 +89,7 @@ async fn fs_c1_session_survives_disconnect_at_every_request_byte() {
         proxy.disconnect_after_bytes(Direction::ToServer, bytes);
         replied.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
-    // Never answered up to the last byte, always from there on.
+    // The create fails until the whole request gets through, and always succeeds from then on.
     let first_success = replied.iter().position(|ok| *ok).unwrap();
     assert!(
         first_success > 40 && replied[first_success..].iter().all(|ok| *ok),
@@ -117,7 +123,7 @@ async fn fs_c1_session_survives_disconnect_at_every_handshake_byte() {
     for bytes in 0..49 {
         proxy.disconnect_after_bytes(Direction::ToServer, bytes);
         fake.disconnect_all();
-        // Without an outcome: a read that is repeated by hand.
+        // Reads have no side effects, so they can be retried until the client has reconnected.
         while client.exists("/a").await.is_err() {}
         proxy.heal();
         proxy.disconnect_after_bytes(Direction::ToClient, bytes);
@@ -137,7 +143,7 @@ async fn fs_c5_missing_reply_times_out_as_connection_loss() {
         .await
         .unwrap();
     let session = client.session_id();
-    // Neither the request nor the pings behind it are answered.
+    // The server replies to neither the request nor the pings that follow it.
     fake.inject_fault(OpCode::CREATE2, Fault::NoReply);
     for _ in 0..4 {
         fake.inject_fault(OpCode::PING, Fault::NoReply);
@@ -167,7 +173,7 @@ async fn locally_expired_session_is_replaced() {
         *state == SessionState::Suspended { session }
     })
     .await;
-    // One request is for this session only, the other waits for the next.
+    // The first request is bound to this session. The second one waits for the next session.
     let bound = client.with_session(session);
     let (bound_result, _) = tokio::join!(
         bound.exists("/").send(),
@@ -222,7 +228,7 @@ async fn fs_c6_expiry_policy_controls_session_replacement() {
 #[tokio::test]
 async fn fs_c13_unreachable_hosts_are_skipped() {
     let fake = FakeServer::start().await;
-    // Ports that nobody listens on, and a name that does not exist.
+    // Mix the server with an unresolvable name and two closed ports.
     let mut hosts = vec!["name.invalid:1".to_owned(), fake.addr.to_string()];
     for _ in 0..2 {
         let unused = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -238,7 +244,7 @@ async fn fs_c13_unreachable_hosts_are_skipped() {
 #[tokio::test]
 async fn fs_c13_every_resolved_address_is_tried() {
     let fake = FakeServer::start().await;
-    // Where the name stands for more than one address, the others refuse.
+    // If `localhost` resolves to several addresses, all but one refuse the connection.
     let host = format!("localhost:{}", fake.addr.port());
     for _ in 0..4 {
         let client = Client::connect(&host).await.unwrap();
@@ -252,7 +258,7 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     partitioned.read_only(true);
     read_write.set_accepting(false);
     let hosts = format!("{},{}", partitioned.addr, read_write.addr);
-    // Nobody is given a read-only server who did not ask for it.
+    // A client must opt in before it connects to a read-only server.
     let timeout = Duration::from_millis(300);
     let strict = Client::builder(&hosts).unwrap().connection_timeout(timeout);
     assert!(strict.connect().await.is_err());
@@ -276,10 +282,10 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     assert_eq!(
         remaining,
         (Duration::ZERO, Duration::ZERO),
-        "the others may end the session"
+        "the quorum may expire the session at any time"
     );
     let (_, watch) = client.exists("/a").watch().await.unwrap();
-    // What took place on the other side of the cut: its first session has another number.
+    // Use up the first session id of the read-write server, so that the two servers' ids differ.
     read_write.set_accepting(true);
     Client::connect(read_write.addr.to_string()).await.unwrap();
     let read_write_state = wait_for_state(
@@ -290,10 +296,10 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     assert_ne!(
         read_write_state.session_id(),
         Some(session),
-        "what it gave out is unknown here"
+        "the read-write server does not know the read-only session"
     );
     assert!(!client.healthy_for().is_zero() && !client.safe_for().is_zero());
-    // The watch has come along.
+    // The watch carries over to the new session.
     client.create("/a", "").await.unwrap();
     let event = tokio::time::timeout(Duration::from_secs(10), watch)
         .await
@@ -323,7 +329,7 @@ async fn fs_k3_safe_for_stays_positive_while_disconnected() {
         "{disconnected:?}"
     );
     assert_eq!(client.healthy_for(), Duration::ZERO);
-    // Closed, and nobody there to confirm it.
+    // `safe_for` drops to zero on close, even though no server is reachable to confirm it.
     let closing = client.clone();
     let closing = tokio::spawn(async move { closing.close().await });
     wait_for_state(&client, |state| *state == SessionState::Closed).await;
@@ -359,7 +365,7 @@ async fn session_works_over_custom_stream() {
         .unwrap();
     fake.update_tree(|tree| tree.create("/app", "", zk_client::CreateMode::Persistent, 0))
         .unwrap();
-    // Longer than the stream's own buffer, both ways.
+    // The data exceeds the stream's buffer in both directions.
     let data = "x".repeat(10_000);
     client.create("/a", data.clone()).await.unwrap();
     fake.disconnect_all();

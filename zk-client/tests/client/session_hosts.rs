@@ -1,4 +1,4 @@
-//! Another list of hosts, at moments that no script of the core can have.
+//! Races between host list updates and timers, which the scripted core tests cannot reproduce.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,14 +6,15 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use zk_client::{Client, Host};
 
-/// The timer of a runtime may be late by a millisecond. What is due by then comes out with the list, and is about the old one.
+/// The runtime's timer may fire up to a millisecond late. The overdue connection attempt is then
+/// processed together with the update, and must not refer to the old list.
 #[tokio::test(start_paused = true)]
 async fn host_update_racing_with_overdue_attempt_uses_new_list() {
     let old: Vec<_> = (1..=10).map(|number| format!("old{number}")).collect();
     for seed in 0..10 {
         let tried = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&tried);
-        // The session counts its milliseconds from between two of the timer's.
+        // Offset the session's clock from the timer's ticks by half a millisecond.
         tokio::time::advance(Duration::from_micros(500)).await;
         let client = Client::builder(old.join(","))
             .unwrap()
@@ -27,9 +28,13 @@ async fn host_update_racing_with_overdue_attempt_uses_new_list() {
             .unwrap();
         tokio::task::yield_now().await;
         assert_eq!(tried.lock().unwrap().len(), 1);
-        // Each host has a second.
+        // Each connection attempt times out after one second.
         tokio::time::advance(Duration::from_micros(1_000_200)).await;
-        assert_eq!(tried.lock().unwrap().len(), 1, "the timer is late");
+        assert_eq!(
+            tried.lock().unwrap().len(),
+            1,
+            "the timer must not have fired yet"
+        );
         client.update_hosts("new").unwrap();
         tokio::time::sleep(Duration::from_secs(3)).await;
         let tried = tried.lock().unwrap().clone();

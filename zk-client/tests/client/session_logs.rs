@@ -1,4 +1,4 @@
-//! What is logged: enough to follow a request, never what is secret (fs C15).
+//! Client logs must make requests traceable without revealing secrets (fs C15).
 
 use std::time::Duration;
 
@@ -42,7 +42,10 @@ async fn unreachable_hosts_are_logged_before_connection_timeout() {
     let lines = text
         .lines()
         .filter(|line| line.contains("no server can be reached"));
-    assert!(lines.count() < 6, "ever more rarely: {text}");
+    assert!(
+        lines.count() < 6,
+        "warnings must become less frequent: {text}"
+    );
 }
 
 #[tokio::test]
@@ -66,16 +69,20 @@ async fn fs_c15_logs_trace_requests_without_secrets() {
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost));
     client.get_data("/followed").await.unwrap();
     let session = client.session_id();
-    // A delete that nobody waits for, and that does not come about.
+    // Start a background delete that never succeeds.
     fake.set_rejected(Some((OpCode::DELETE, ErrorCode::THROTTLED_OP)));
     client.delete_in_background(zpath!("/followed"));
-    fake.wait_until("tried", |fake| fake.request_count(OpCode::DELETE) > 0)
-        .await;
+    fake.wait_until("the delete is attempted", |fake| {
+        fake.request_count(OpCode::DELETE) > 0
+    })
+    .await;
     client.close().await.unwrap();
     let text = || log.text();
-    let abandoned = "a background delete ends with its client";
-    fake.wait_until("the worker's end", |_| text().contains(abandoned))
-        .await;
+    let abandoned = "client closed before a background delete finished";
+    fake.wait_until("the abandoned delete is logged", |_| {
+        text().contains(abandoned)
+    })
+    .await;
     let text = text();
     let created = text
         .lines()
@@ -83,17 +90,17 @@ async fn fs_c15_logs_trace_requests_without_secrets() {
         .unwrap_or_else(|| panic!("{text}"));
     for field in [
         "path=\"/followed\"",
-        &format!("session={session:?}"),
+        &format!("session_id={session:?}"),
         "xid=",
         "zxid=",
     ] {
-        assert!(created.contains(field), "{field} in {created}");
+        assert!(created.contains(field), "{field} is missing from {created}");
     }
     assert!(
         text.contains("Suspended") && text.contains("connection lost"),
         "{text}"
     );
     for secret in ["hunter", "content", "bob"] {
-        assert!(!text.contains(secret), "{secret} in {text}");
+        assert!(!text.contains(secret), "log leaks {secret}: {text}");
     }
 }

@@ -1,4 +1,4 @@
-//! A process that was stopped for longer than its session may live (fs K3).
+//! Process pauses that approach or exceed the session timeout (fs K3).
 
 use std::time::Duration;
 
@@ -35,20 +35,22 @@ async fn fs_k3_long_pause_reports_session_loss_before_any_new_reply() {
         tokio::task::yield_now().await;
     }
     stall(SESSION_TIMEOUT * 2).await;
-    // Before the session's task has had a chance to run.
+    // The loss is visible before the session task has had a chance to run.
     assert_eq!(client.state(), SessionState::Lost { session });
-    // What was answered before the pause may come out; what came in meanwhile may not.
+    // A reply received before the pause may be delivered, but one that arrived during the pause may
+    // not.
     if let Err(error) = read.await.unwrap() {
         assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     }
-    // A success after the pause belongs to another session, and the loss was told before.
+    // A request that succeeds after the pause runs in a new session, and the loss is reported
+    // first.
     client.exists("/").await.unwrap();
     assert_ne!(client.session_id(), session);
     assert_eq!(states.next().await, Some(SessionState::Lost { session }));
     assert!(states.next().await.unwrap().is_connected());
 }
 
-/// A pause that a session may survive or not: nothing is lost by the client's clock, and nothing can be relied on.
+/// The session has not expired by the client's clock, but the client cannot rely on it either.
 #[tokio::test(start_paused = true)]
 async fn fs_k3_short_pause_leaves_session_unhealthy_until_next_reply() {
     let fake = FakeServer::start().await;
@@ -62,10 +64,17 @@ async fn fs_k3_short_pause_leaves_session_unhealthy_until_next_reply() {
         "{healthy_for:?}"
     );
     stall(SESSION_TIMEOUT * 3 / 4).await;
-    // Before the session's task has had a chance to run.
+    // The session is unhealthy before the session task has had a chance to run.
     assert_eq!(client.healthy_for(), Duration::ZERO);
-    assert!(client.state().is_connected(), "not over by any clock");
+    assert!(
+        client.state().is_connected(),
+        "the session must not have expired"
+    );
     client.exists("/").await.unwrap();
-    assert_eq!(client.session_id(), session, "the server had not given up");
+    assert_eq!(
+        client.session_id(),
+        session,
+        "the session must survive the pause"
+    );
     assert!(!client.healthy_for().is_zero());
 }

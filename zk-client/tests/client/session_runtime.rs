@@ -1,7 +1,7 @@
-//! A client whose runtime ends, or stands still, while handles stay.
+//! Clients whose runtime shuts down or stalls while handles still exist.
 //!
-//! Where it ends the server is told, behind all that was submitted, and so is everybody; where it stands still nobody waits
-//! for it without end.
+//! On shutdown, the client closes the session after all submitted requests and notifies every
+//! waiter. If the runtime stalls, calls fail instead of waiting forever.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use zk_client::{
     Client, ClientBuilder, CreateMode, ErrorKind, EventKind, OpCode, Outcome, SessionState,
 };
 
-/// A server on a runtime of its own, which goes on.
+/// Starts a server on a separate runtime, which keeps running in the background.
 fn start_server() -> (Runtime, FakeServer) {
     let server_runtime = Builder::new_multi_thread()
         .worker_threads(1)
@@ -52,7 +52,7 @@ fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
             create_ephemeral.await.unwrap();
             client
         });
-        // Asked from elsewhere, and still on their way when the runtime ends.
+        // Submit requests from outside the runtime, so that they are pending when it shuts down.
         let mut pending = Vec::new();
         for name in ["/a", "/b"] {
             let mut create = Box::pin(client.create(name, "").mode(CreateMode::Ephemeral).send());
@@ -63,7 +63,7 @@ fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
             pending.push(create);
         }
         drop(runtime);
-        server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
+        server_runtime.block_on(fake.wait_until("the session is closed", |fake| {
             fake.requests().len() == before + 4 && fake.children("/").is_empty()
         }));
         let log = fake.requests().split_off(before);
@@ -77,7 +77,8 @@ fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
                 (OpCode::CLOSE_SESSION, "")
             ]
         );
-        // They end too, and nobody claims to know how; a runtime with threads may have been faster than its end.
+        // The requests fail with an unknown outcome, unless a multi-threaded runtime completed them
+        // before it shut down.
         for create in pending {
             if let Err(error) = server_runtime.block_on(create) {
                 assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
@@ -87,8 +88,7 @@ fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
     }
 }
 
-/// As a `main` does that computes for long on its only thread, and returns.
-/// A client in a `static`, shared by tests that have a runtime each: the most common way to lose a client.
+/// This typically happens when tests, each with a separate runtime, share a client in a `static`.
 #[test]
 fn call_after_runtime_shutdown_fails_with_explanation() {
     let (server_runtime, fake) = start_server();
@@ -101,26 +101,27 @@ fn call_after_runtime_shutdown_fails_with_explanation() {
             .unwrap_err();
         assert_eq!(
             error.to_string(),
-            "get_data \"/\": the client is closed: the runtime on which it was started has ended, as each #[tokio::test] has \
-             one of its own; start a client on the runtime that uses it"
+            "get_data \"/\": the client is closed: the runtime that started it has shut down (each \
+             #[tokio::test] has its own runtime); start the client on the runtime that uses it"
         );
         let error = server_runtime.block_on(client.add_auth("digest", "a:b"));
-        assert!(error.unwrap_err().to_string().contains("has ended"));
+        assert!(error.unwrap_err().to_string().contains("has shut down"));
     }
 }
 
+/// Models a `main` that blocks its only thread for a long time and then returns.
 #[test]
 fn fs_c16_stalled_runtime_still_closes_session_on_shutdown() {
     let (server_runtime, fake) = start_server();
     let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.session_timeout(Duration::from_secs(3))
     });
-    // The connection counts as dead from then on, and is not.
+    // Wait until the client considers the connection dead, although it is still open.
     while !client.healthy_for().is_zero() {
         std::thread::park_timeout(client.healthy_for());
     }
     drop(runtime);
-    server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
+    server_runtime.block_on(fake.wait_until("the session is closed", |fake| {
         fake.request_count(OpCode::CLOSE_SESSION) == 1
     }));
 }
@@ -137,7 +138,7 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
             let stream = client.watch("/").await.unwrap();
             (client, events, one_shot, stream)
         });
-        // A close that nobody can answer any more.
+        // Start a close that never gets a reply.
         fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
         let mut closing = Box::pin(client.close());
         let polled = closing
@@ -154,7 +155,7 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
             while let Some(state) = events.next().await {
                 received.push(state);
             }
-            // The connection may have been told a moment after it stood.
+            // The stream may have been created before `Connected` was published.
             received.retain(|state| !state.is_connected());
             assert_eq!(received, [SessionState::Closed]);
             let mut late = client.state_changes();
@@ -167,7 +168,7 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
             assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
             let error = client.add_auth("digest", "a:b").await.unwrap_err();
             assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
-            // Now and later: no server has confirmed it.
+            // No server confirmed the close, so both the pending call and a later one fail.
             for error in [
                 closing.await.unwrap_err(),
                 client.close().await.unwrap_err(),
@@ -179,7 +180,7 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
     }
 }
 
-/// A user's stream that passes bytes on, or cannot bear the end of its runtime.
+/// A custom stream that optionally panics when the close request is written to it.
 struct CustomStream {
     inner: DuplexStream,
     panic_on_close: bool,
@@ -202,7 +203,7 @@ impl AsyncWrite for CustomStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let closing = bytes.ends_with(&OpCode::CLOSE_SESSION.0.to_be_bytes());
-        assert!(!self.panic_on_close || !closing, "a stream that panics");
+        assert!(!self.panic_on_close || !closing, "injected stream panic");
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -239,7 +240,7 @@ fn fs_c16_shutdown_closes_session_over_custom_stream_and_survives_panic() {
             runtime.block_on(custom_stream_builder(&server_runtime, &fake, false).connect());
         let before = fake.request_count(OpCode::CLOSE_SESSION);
         drop(runtime);
-        server_runtime.block_on(fake.wait_until("the goodbye", |fake| {
+        server_runtime.block_on(fake.wait_until("the session is closed", |fake| {
             fake.request_count(OpCode::CLOSE_SESSION) == before + 1
         }));
         drop(client);
@@ -247,7 +248,8 @@ fn fs_c16_shutdown_closes_session_over_custom_stream_and_survives_panic() {
     for runtime in runtimes() {
         let client =
             runtime.block_on(custom_stream_builder(&server_runtime, &fake, true).connect());
-        // Even while another panic ends the runtime: two at once would end the process.
+        // Drop the runtime while unwinding. If the stream's panic escaped, the double panic would
+        // abort the process.
         let thread = std::thread::spawn(move || {
             let _dropped_while_unwinding = runtime;
             panic!("the main task failed");
@@ -294,7 +296,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// The error of somebody who need not wait for a runtime that stands still.
+/// Asserts that `error` reports a stalled runtime, and returns its outcome.
 fn assert_stalled(error: &zk_client::Error) -> Outcome {
     assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
     assert!(error.is_transient());
@@ -309,7 +311,7 @@ fn calls_time_out_when_runtime_is_not_driven() {
     let (runtime, client) =
         connect_on_idle_runtime(fake.addr, |builder| builder.connection_timeout(timeout));
     let before = fake.requests();
-    // From another runtime, and from none.
+    // Call from another runtime, then from outside any runtime.
     let (created, added) = server_runtime.block_on(async {
         tokio::join!(
             client.create("/a", "").send(),
@@ -321,14 +323,15 @@ fn calls_time_out_when_runtime_is_not_driven() {
     let error = block_on(client.create("/b", "").send()).unwrap_err();
     assert_eq!(assert_stalled(&error), Outcome::NotDone);
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/b")));
-    // Driven again it works as before, and does nothing of what it was said not to have done.
+    // Once the runtime is driven again, the client works and never sends the requests that it
+    // reported as not done.
     runtime.block_on(client.create("/c", "").send()).unwrap();
     assert_eq!(fake.children("/"), ["c"]);
     assert_eq!(fake.requests().len(), before.len() + 1);
-    // A close is not waited for either, and comes about all the same when the runtime goes on.
+    // `close` times out too, but still takes effect when the runtime resumes.
     let error = block_on(client.close()).unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    runtime.block_on(fake.wait_until("closed", |fake| {
+    runtime.block_on(fake.wait_until("the session is closed", |fake| {
         fake.request_count(OpCode::CLOSE_SESSION) == 1
     }));
     runtime.block_on(client.close()).unwrap();
@@ -337,7 +340,7 @@ fn calls_time_out_when_runtime_is_not_driven() {
 #[test]
 fn in_flight_request_times_out_when_runtime_is_not_driven() {
     let (server_runtime, fake) = start_server();
-    // The task must run every third of a second to keep this session.
+    // To keep this session alive, the session task must run every third of a second.
     let timeout = Duration::from_secs(1);
     let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.connection_timeout(timeout).session_timeout(timeout)
@@ -349,7 +352,9 @@ fn in_flight_request_times_out_when_runtime_is_not_driven() {
         Poll::Ready(())
     });
     runtime.block_on(sent);
-    runtime.block_on(fake.wait_until("sent", |fake| fake.request_count(OpCode::CREATE2) == 1));
+    runtime.block_on(fake.wait_until("the create is sent", |fake| {
+        fake.request_count(OpCode::CREATE2) == 1
+    }));
     let error = server_runtime.block_on(create).unwrap_err();
     assert_eq!(assert_stalled(&error), Outcome::Unknown);
     runtime.block_on(async { while client.create("/a", "").await.is_err() {} });
@@ -392,7 +397,7 @@ fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
         (client.healthy_for(), client.safe_for()),
         (Duration::ZERO, Duration::ZERO)
     );
-    // It is not told again, and another one follows.
+    // When the runtime resumes, a new session starts and the loss is not reported again.
     runtime.block_on(async {
         let next = events.next().await.unwrap();
         assert!(
@@ -417,7 +422,7 @@ fn read_stops_retrying_when_runtime_is_not_driven() {
         assert!(polled.is_pending());
         states.wait_for(|state| !state.is_connected()).await;
     });
-    // The connection is lost, and the read waits for its next attempt, which the runtime would have to begin.
+    // The connection is lost, and the read is waiting for a retry that needs the stalled runtime.
     let error = server_runtime.block_on(with_timeout(read)).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
 }

@@ -1,5 +1,6 @@
-//! Whatever is under way ends with the session that it belongs to, and with the client, however these end: every public
-//! future and stream of this crate, with an error or an item that says so.
+//! Every public future and stream must terminate when its session expires or its client closes.
+//!
+//! Futures fail with an error that gives the cause, and streams yield a final item.
 
 use std::pin::Pin;
 use std::task::{Context, Waker};
@@ -14,13 +15,13 @@ use zk_client::{
     Client, ClientBuilder, CreateMode, Error, ErrorKind, EventKind, ExpiryPolicy, WatcherType,
 };
 
-/// For what ends with the session, or after a third of its timeout.
+/// How long to wait for a call or stream to terminate. Some do so only after the session timeout.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Call = Pin<Box<dyn Future<Output = Error> + Send>>;
 
-/// Every request that a client can be asked for, under way; what a success is worth here nobody asks.
+/// Returns a future for every kind of request. Each is expected to fail, and yields its error.
 fn all_calls(client: &Client) -> Vec<(&'static str, Call)> {
     let mut calls: Vec<(&'static str, Call)> = Vec::new();
     macro_rules! call {
@@ -28,7 +29,7 @@ fn all_calls(client: &Client) -> Vec<(&'static str, Call)> {
             let $client = client.clone();
             let call = async move {
                 match $call.await {
-                    Ok(_) => panic!("{}: nobody has answered it", $name),
+                    Ok(_) => panic!("{} succeeded although the server never replied", $name),
                     Err(error) => Error::from(error),
                 }
             };
@@ -104,24 +105,24 @@ fn all_calls(client: &Client) -> Vec<(&'static str, Call)> {
     calls
 }
 
-/// As the calls of a view that repeats them for ever, with a closure of the user's.
+/// Returns a call that retries a closure forever with `Retry::run`.
 fn retry_run_call(client: &Client) -> (&'static str, Call) {
     let client = client.clone();
     let run = async move {
         let retry = Retry::new(RetryForever::new(Duration::from_millis(5)));
         let result = retry.run(|| client.exists("/a").send()).await;
-        result.expect_err("nobody has answered it")
+        result.expect_err("the server never replies")
     };
     ("Retry::run", Box::pin(run))
 }
 
-/// What goes on for as long as the session or the client does.
+/// Tasks that consume watches and streams until these terminate.
 struct Subscribers {
     tasks: JoinSet<()>,
 }
 
 impl Subscribers {
-    /// One of each, of a session that a server has taken.
+    /// Subscribes to a one-shot watch and a persistent watch. The client must be able to connect.
     async fn watch_session(client: &Client) -> Self {
         let mut tasks = JoinSet::new();
         let (_, one_shot) = client.exists("/w").watch().await.unwrap();
@@ -134,12 +135,12 @@ impl Subscribers {
                     return;
                 }
             }
-            panic!("a stream says that it ends");
+            panic!("watch stream ended without a Closed event");
         });
         Self { tasks }
     }
 
-    /// What ends with the client only.
+    /// Subscribes to the state stream, which outlives sessions and ends only with the client.
     fn watch_client_state(&mut self, client: &Client) {
         let mut states = client.state_changes();
         self.tasks
@@ -154,11 +155,11 @@ impl Subscribers {
         };
         tokio::time::timeout(WAIT_TIMEOUT, all)
             .await
-            .expect("a watch or a stream goes on without its session");
+            .expect("watches and streams end with their session");
     }
 }
 
-/// Calls that have been sent, as far as they can be.
+/// Calls that have been polled once and then spawned.
 struct PendingCalls(Vec<(&'static str, tokio::task::JoinHandle<Error>)>);
 
 impl PendingCalls {
@@ -166,7 +167,6 @@ impl PendingCalls {
         Self::spawn(all_calls(client))
     }
 
-    /// Each is repeated for as long as it may be.
     fn with_endless_retry(client: &Client) -> Self {
         let retry = Retry::new(RetryForever::new(Duration::from_millis(5)));
         let mut calls = all_calls(&client.with_retry(retry));
@@ -187,15 +187,15 @@ impl PendingCalls {
         for (name, call) in self.0 {
             let result = tokio::time::timeout(WAIT_TIMEOUT, call).await;
             let error = result
-                .unwrap_or_else(|_| panic!("{context}: {name} goes on"))
+                .unwrap_or_else(|_| panic!("{context}: {name} is still pending"))
                 .unwrap();
             assert!(is_expected(error.kind()), "{context}: {name}: {error}");
         }
     }
 }
 
-/// The ways in which nobody answers.
-const OUTAGES: [&str; 2] = ["no connection", "a server that answers pings only"];
+/// The two ways in which a request can fail to get a reply.
+const OUTAGES: [&str; 2] = ["no connection", "a server that only replies to pings"];
 
 fn start_outage(fake: &FakeServer, outage: &str) {
     if outage == OUTAGES[0] {
@@ -206,7 +206,7 @@ fn start_outage(fake: &FakeServer, outage: &str) {
     }
 }
 
-/// Waits for ever, where that is up to it.
+/// Returns a builder for a client that waits forever for a connection.
 fn patient_builder(fake: &FakeServer) -> ClientBuilder {
     builder_via(fake.proxy())
         .session_timeout(SESSION_TIMEOUT)
@@ -232,10 +232,12 @@ async fn close_terminates_all_calls_and_streams() {
         let retrying_calls = PendingCalls::with_endless_retry(&client);
         let adding = client.clone();
         let adding = tokio::spawn(async move { adding.add_auth("digest", "a:b").await });
-        // All of them are polled by now, and all are answered.
+        // Let the spawned tasks run, so that every call is pending when the client closes.
         tokio::task::yield_now().await;
         let closing = tokio::time::timeout(WAIT_TIMEOUT, client.close()).await;
-        closing.expect("a close ends").unwrap_err();
+        closing
+            .expect("close completes without a reply")
+            .unwrap_err();
         let closed = |kind: &ErrorKind| matches!(kind, ErrorKind::Closed);
         plain_calls.assert_all_fail(outage, closed).await;
         retrying_calls.assert_all_fail(outage, closed).await;
@@ -273,7 +275,7 @@ fn runtime_shutdown_terminates_all_calls_and_streams() {
                 );
                 (plain_calls, retrying_calls, subscribers)
             });
-            // The session's task takes them, and sends them if it can.
+            // Let the session task dequeue the requests and send them if it is connected.
             for _ in 0..10 {
                 tokio::task::yield_now().await;
             }
@@ -290,7 +292,7 @@ fn runtime_shutdown_terminates_all_calls_and_streams() {
     }
 }
 
-/// Enters a runtime to spawn there, without driving it.
+/// Extension trait for spawning tasks on a runtime without driving it.
 trait RuntimeExt {
     fn with_entered<T>(&self, spawn: impl FnOnce() -> T) -> T;
 }
@@ -307,13 +309,14 @@ async fn session_expiry_terminates_its_calls_and_streams() {
     for outage in OUTAGES {
         for detected_by in ["a server", "the clock"] {
             if (outage, detected_by) == (OUTAGES[1], "the clock") {
-                // A server that answers pings keeps the session.
+                // The session does not expire locally while the server replies to pings.
                 continue;
             }
-            let context = format!("{outage}, the end told by {detected_by}");
+            let context = format!("{outage}, expiry detected by {detected_by}");
             let fake = FakeServer::start().await;
             let client = patient_builder(&fake);
-            // A client that goes on with another session repeats what it is told to repeat: that ends with the client.
+            // A client that starts a new session would keep retrying, so the retrying calls use a
+            // client that closes on expiry.
             let closing_client = client
                 .on_expiry(ExpiryPolicy::Close)
                 .connect()
@@ -336,7 +339,7 @@ async fn session_expiry_terminates_its_calls_and_streams() {
                 fake.expire_all();
                 fake.set_accepting(true);
             }
-            // What was on its way is lost with its connection, before anybody knows of the session.
+            // In-flight requests fail with the connection, before the client detects the expiry.
             let is_expired_or_lost = |kind: &ErrorKind| {
                 matches!(kind, ErrorKind::SessionExpired | ErrorKind::ConnectionLost)
             };
@@ -358,7 +361,7 @@ async fn session_expiry_terminates_its_calls_and_streams() {
     }
 }
 
-/// More than wait in line, and on the wire only one.
+/// Submits more requests than the request queue holds, with at most one in flight.
 #[tokio::test(start_paused = true)]
 async fn calls_blocked_on_full_queue_fail_on_close_or_expiry() {
     for closed in [true, false] {
@@ -379,12 +382,15 @@ async fn calls_blocked_on_full_queue_fail_on_close_or_expiry() {
         if closed {
             client.close().await.unwrap_err();
         }
-        // The end of the session, by the clock, or what came before them in the line.
+        // Without a close, the calls fail when the session expires locally or the connection is
+        // lost.
         let is_expected = |kind: &ErrorKind| match kind {
             ErrorKind::Closed => closed,
             ErrorKind::SessionExpired | ErrorKind::ConnectionLost => !closed,
             _ => false,
         };
-        calls.assert_all_fail("a full line", is_expected).await;
+        calls
+            .assert_all_fail("full request queue", is_expected)
+            .await;
     }
 }

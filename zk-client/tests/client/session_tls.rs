@@ -1,4 +1,4 @@
-//! A session on connections with TLS.
+//! Sessions over TLS.
 
 use testkit::fake::FakeServer;
 use testkit::tls::{Certificates, TlsProxy};
@@ -10,7 +10,7 @@ async fn tls_session_survives_reconnects() {
     let certificates = Certificates::generate();
     let fake = FakeServer::start().await;
     let proxy = TlsProxy::start(&certificates, &certificates.server(), fake.addr).await;
-    // The certificate is for the name, and for the address.
+    // The certificate covers both the host name and the IP address.
     for host in ["localhost", "127.0.0.1"] {
         let client = Client::builder(format!("{host}:{}", proxy.addr().port())).unwrap();
         let client = client.tls(certificates.client_config()).connect();

@@ -1,6 +1,7 @@
-//! Nobody there: each way of not being there ends in an error that says what was tried, within the bound.
+//! Calls to unreachable servers must fail within the connection timeout and report what was tried.
 //!
-//! Real sockets where the operating system has a say (refused, unknown, dropped), a stopped clock where it has none.
+//! Failures that involve the OS (refused connections, unresolvable names, dropped packets) use real
+//! sockets. The other tests use paused time.
 
 use std::time::Duration;
 
@@ -10,12 +11,12 @@ use tokio::time::Instant;
 use zk_client::retry::{Retry, RetryForever, RetryNTimes};
 use zk_client::{Client, Error, ErrorKind, OpCode, Outcome, SessionState};
 
-/// Short, for tests that wait for it in earnest.
+/// A short connection timeout for the tests that run in real time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
-/// What the builder promises.
+/// The builder's documented default connection timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the error says was tried.
+/// Asserts that `error` is a transient `Unreachable` error, and returns its reason.
 fn unreachable_reason(error: &Error) -> &str {
     assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     assert!(error.is_transient(), "{error}");
@@ -25,7 +26,7 @@ fn unreachable_reason(error: &Error) -> &str {
     }
 }
 
-/// `connect` and a request both give up in time, and say `cause` of `host`.
+/// Asserts that `connect` and a request both time out with an error that names `host` and `cause`.
 async fn assert_unreachable(host: &str, cause: &str) {
     let builder = || {
         Client::builder(host)
@@ -34,7 +35,7 @@ async fn assert_unreachable(host: &str, cause: &str) {
     };
     let start = Instant::now();
     let error = builder().connect().await.unwrap_err();
-    let prefix = format!("no server within 400ms: {host}: ");
+    let prefix = format!("failed to connect to any server within 400ms: {host}: ");
     assert!(
         unreachable_reason(&error).starts_with(&prefix)
             && unreachable_reason(&error).contains(cause),
@@ -51,14 +52,14 @@ async fn assert_unreachable(host: &str, cause: &str) {
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * SHORT_TIMEOUT, "{elapsed:?}");
-    // Nor does the next one wait for ever.
+    // Later requests time out too.
     let error = client.exists("/").await.unwrap_err();
     unreachable_reason(&error);
 }
 
 #[tokio::test]
 async fn fs_c13_closed_port_is_reported_as_unreachable() {
-    // Taken, so that no other server is given it.
+    // Bind without listening, so that no other server can take the port.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = reserved.local_addr().unwrap();
@@ -67,13 +68,13 @@ async fn fs_c13_closed_port_is_reported_as_unreachable() {
 
 #[tokio::test]
 async fn fs_c13_unresolvable_name_is_reported_as_unreachable() {
-    // What the resolver says differs from machine to machine; that it is told does not.
+    // The resolver's error text varies between machines, so only the host is checked.
     assert_unreachable("name.invalid:2181", "").await;
 }
 
 #[tokio::test]
 async fn fs_c5_host_that_drops_packets_is_reported_as_unreachable() {
-    // A full backlog: the kernel ignores who comes then, as a firewall does.
+    // Once the listen backlog is full, the kernel drops new SYNs as a firewall would.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
@@ -85,9 +86,9 @@ async fn fs_c5_host_that_drops_packets_is_reported_as_unreachable() {
             Ok(stream) => waiting.push(stream.unwrap()),
             Err(_) => break,
         }
-        assert!(waiting.len() < 100, "the backlog is never full");
+        assert!(waiting.len() < 100, "failed to fill the listen backlog");
     }
-    assert_unreachable(&address.to_string(), "no answer yet").await;
+    assert_unreachable(&address.to_string(), "no response yet").await;
 }
 
 #[tokio::test]
@@ -101,13 +102,14 @@ async fn fs_c5_silent_server_is_reported_as_unreachable() {
     let error = builder.connect().await.unwrap_err();
     let reason = unreachable_reason(&error);
     assert!(
-        reason.ends_with("connected, but no handshake in time")
-            || reason.ends_with("no answer yet"),
+        reason.ends_with("connected, but the handshake timed out")
+            || reason.ends_with("no response yet"),
         "{error}"
     );
 }
 
-/// A client on a stopped clock, with a connector that `accept`s; it takes a session only if the other end is served.
+/// Returns a builder for a client whose connector passes the server end of each in-memory stream to
+/// `accept`. The handshake completes only if `accept` serves that stream.
 fn in_memory(
     accept: impl Fn(DuplexStream) -> std::io::Result<()> + Send + Sync + 'static,
 ) -> zk_client::ClientBuilder {
@@ -119,7 +121,7 @@ fn in_memory(
 
 #[tokio::test(start_paused = true)]
 async fn connection_timeout_defaults_to_15_seconds() {
-    // The other ends are kept: a blackhole.
+    // Keep the server ends open without reading them, to simulate a black hole.
     let server_ends = std::sync::Mutex::new(Vec::new());
     let builder = in_memory(move |stream| {
         server_ends.lock().unwrap().push(stream);
@@ -131,16 +133,18 @@ async fn connection_timeout_defaults_to_15_seconds() {
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     assert_eq!(
         unreachable_reason(&error),
-        "no server within 15s: in-memory:2181: connected, but no handshake in time"
+        "failed to connect to any server within 15s: in-memory:2181: connected, but the handshake \
+         timed out"
     );
     let start = Instant::now();
     let error = client.add_auth("digest", "a:b").await.unwrap_err();
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     assert!(
-        unreachable_reason(&error).contains("connected, but no handshake in time")
-            || unreachable_reason(&error).contains("no answer yet")
+        unreachable_reason(&error).contains("connected, but the handshake timed out")
+            || unreachable_reason(&error).contains("no response yet")
     );
-    // With a policy every attempt waits, and a deadline bounds them all.
+    // With a retry policy, each attempt waits for the full timeout, and a deadline bounds the
+    // total.
     let start = Instant::now();
     let second = Duration::from_secs(1);
     let retrying = client.with_retry(Retry::new(RetryNTimes::new(2, second)));
@@ -163,7 +167,7 @@ async fn queued_requests_all_fail_after_one_connection_timeout() {
     let (server, is_up) = (fake.clone(), up.clone());
     let builder = in_memory(move |stream| {
         if !is_up.load(std::sync::atomic::Ordering::SeqCst) {
-            return Err(std::io::Error::other("pulled out"));
+            return Err(std::io::Error::other("network down"));
         }
         tokio::spawn(server.clone().serve(stream));
         Ok(())
@@ -177,7 +181,7 @@ async fn queued_requests_all_fail_after_one_connection_timeout() {
     up.store(false, std::sync::atomic::Ordering::SeqCst);
     fake.disconnect_all();
     crate::support::wait_disconnected(&client).await;
-    // More than the session's task and its lane hold.
+    // Submit more requests than the session task and its request queue can hold.
     let start = Instant::now();
     let requests: Vec<_> = (0..8_000)
         .map(|number| {
@@ -189,11 +193,11 @@ async fn queued_requests_all_fail_after_one_connection_timeout() {
         let error = request.await.unwrap().unwrap_err();
         assert_eq!(
             unreachable_reason(&error),
-            "no server within 15s: in-memory:2181: pulled out"
+            "failed to connect to any server within 15s: in-memory:2181: network down"
         );
     }
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
-    // None of them happens later; what is asked for now does.
+    // The failed requests are never sent, but a new request is.
     up.store(true, std::sync::atomic::Ordering::SeqCst);
     client.create("/now", "").await.unwrap();
     assert_eq!(client.session_id(), session);
@@ -217,7 +221,7 @@ async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
     served.store(false, std::sync::atomic::Ordering::SeqCst);
     fake.disconnect_all();
     crate::support::wait_disconnected(&client).await;
-    // The session ends first. That no server was reached is what the caller is told.
+    // The session expires first, but the caller gets `Unreachable` rather than `SessionExpired`.
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);

@@ -1,4 +1,4 @@
-//! Clients of the fake server.
+//! Helpers for connecting clients to the fake server.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ pub(crate) fn builder_via(proxy: Proxy) -> ClientBuilder {
     })
 }
 
-/// Connects a client in memory.
+/// Connects a client over an in-memory stream.
 pub(crate) async fn connect(fake: &FakeServer) -> Client {
     builder_via(fake.proxy()).connect().await.unwrap()
 }
 
-/// A view that repeats what may be repeated, patiently.
+/// Connects a client with a generous retry policy.
 pub(crate) async fn connect_retrying(fake: &FakeServer) -> Client {
     let policy =
         BoundedExponentialBackoff::new(Duration::from_millis(1), Duration::from_millis(50), 100);
@@ -30,9 +30,9 @@ pub(crate) async fn connect_retrying(fake: &FakeServer) -> Client {
         .with_retry(Retry::new(policy).deadline(Duration::from_secs(20)))
 }
 
-/// Waits until the client is without a connection.
+/// Waits until the client is disconnected.
 pub(crate) async fn wait_disconnected(client: &Client) {
     let mut states = client.state_changes();
     let lost = states.wait_for(|state| !state.is_connected()).await;
-    lost.expect("the client has not ended");
+    lost.expect("the client is still open");
 }

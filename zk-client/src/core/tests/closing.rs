@@ -1,4 +1,4 @@
-//! A client that is closed or let go.
+//! Tests for closing or dropping the client.
 
 use super::*;
 use crate::core::teardown::CLOSE_ON_DROP_TIMEOUT_MS;
@@ -39,13 +39,13 @@ fn fs_c16_close_is_sent_after_queued_requests() {
     );
 }
 
-/// Whoever holds something with this session must stop before the server gives it to another.
+/// Lock holders must be notified before the server can grant their locks to another client.
 #[test]
 fn fs_c16_state_is_closed_before_close_session_is_sent() {
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     assert_eq!(script.states(), [SessionState::Closed]);
-    // What the close still needs of connections is not shown.
+    // Reconnecting to finish the close publishes no further states.
     script.disconnect();
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
@@ -54,7 +54,8 @@ fn fs_c16_state_is_closed_before_close_session_is_sent() {
     assert_eq!(script.states(), [SessionState::Closed]);
 }
 
-/// Its ensemble does not hear of what it is told, and may know what it does not.
+/// A read-only server cannot forward the close to the quorum, and may not know about a live
+/// session.
 #[test]
 fn fs_c17_read_only_server_cannot_confirm_close() {
     let mut script = Script::connected(Config {
@@ -68,7 +69,7 @@ fn fs_c17_read_only_server_cannot_confirm_close() {
     for read_only in [true, false] {
         assert!(!script.core.is_terminated());
         let [close] = &script.sent()[..] else {
-            panic!("one request");
+            panic!("expected exactly one request");
         };
         assert_eq!(close.op, OpCode::CLOSE_SESSION);
         script.receive(&reply(close.xid, 9, ErrorCode::OK));
@@ -106,7 +107,7 @@ fn fs_c16_close_skips_reconnect_backoff() {
 
 #[test]
 fn fs_c16_close_terminates_in_every_connection_phase() {
-    // Nobody answers.
+    // The server never replies.
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     script.advance(T / 3);
@@ -114,7 +115,7 @@ fn fs_c16_close_terminates_in_every_connection_phase() {
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
     ));
-    // The connection ends without an answer: the next handshake tells whether the close arrived.
+    // The connection drops before the reply. The next handshake shows whether the close arrived.
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     script.disconnect();
@@ -129,13 +130,13 @@ fn fs_c16_close_terminates_in_every_connection_phase() {
     script.disconnect();
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
-    // In the middle of a reconnect: on the next connection.
+    // While reconnecting, the close is sent on the next connection.
     let mut script = Script::connected(config(1));
     script.disconnect();
     script.input(Input::Close);
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
-    // Before there was any session: at once.
+    // Without a session, the close completes immediately.
     let mut script = Script::new(config(1));
     script.input(Input::Close);
     assert!(matches!(
@@ -159,7 +160,7 @@ fn fs_c16_dropped_client_briefly_reconnects_to_close_session() {
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
     ));
-    // Before there was any session: at once.
+    // Without a session, the client terminates immediately.
     let mut script = Script::new(config(1));
     script.input(Input::HandlesDropped);
     assert!(matches!(script.log.last(), Some(Output::Terminated { .. })));

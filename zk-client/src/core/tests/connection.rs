@@ -1,4 +1,4 @@
-//! Connections: the handshake, silence, hosts that are passed over, read-only servers.
+//! Tests for the handshake, read timeouts, host rotation and read-only servers.
 
 use super::*;
 
@@ -92,7 +92,7 @@ fn fs_c7_read_timeout_uses_negotiated_session_timeout() {
     assert_eq!(
         script.start_handshake().timeout,
         9_000,
-        "what was asked for is asked for again"
+        "a reconnect should request the configured timeout, not the negotiated one"
     );
 }
 
@@ -130,13 +130,13 @@ fn fs_c17_moves_from_read_only_to_writable_server() {
         writable: true,
     });
     assert_eq!(script.advance_until_connect(), host);
-    // A session of a read-only server is unknown elsewhere.
+    // Other servers do not know a session created by a read-only server.
     assert_eq!(script.attach(SESSION).session_id, SessionId(0));
     assert_eq!(script.states().last(), Some(&connected(SESSION)));
     assert_eq!(script.ops(), [OpCode::SET_WATCHES]);
 }
 
-/// How long after each of some losses the next attempt comes; `disconnect` makes a loss of each attached connection.
+/// Attaches and calls `disconnect` 12 times, and returns the delay before each reconnect.
 fn measure_backoffs(script: &mut Script, mut disconnect: impl FnMut(&mut Script)) -> Vec<u64> {
     let mut backoffs = Vec::new();
     for _ in 0..12 {
@@ -154,7 +154,7 @@ fn fs_c13_backoff_grows_when_server_closes_after_handshake() {
     let mut script = Script::new(config(1));
     let backoffs = measure_backoffs(&mut script, Script::disconnect);
     assert!(backoffs[0] <= 300 && backoffs[11] >= 2_500, "{backoffs:?}");
-    // Nor does it help that it forgets the session each time.
+    // The backoff does not reset when the server also expires the session each time.
     let backoffs = measure_backoffs(&mut script, |script| {
         script.disconnect();
         script.start_handshake();
@@ -162,13 +162,13 @@ fn fs_c13_backoff_grows_when_server_closes_after_handshake() {
     });
     assert!(
         backoffs.iter().all(|backoff| *backoff <= 100),
-        "a new session waits for nothing: {backoffs:?}"
+        "a new session should be requested without backoff: {backoffs:?}"
     );
     assert!(
         script.now > 12 * 2_500,
-        "but the old one was asked for late"
+        "attempts to resume the old session should still back off"
     );
-    // One that answers a request is there again.
+    // A reply to a request resets the backoff.
     script.attach(SESSION);
     script.submit(OpCode::EXISTS, "/a", None);
     let xid = script.sent().last().unwrap().xid;
@@ -185,7 +185,7 @@ fn fs_c8_backoff_grows_when_server_rejects_set_watches() {
     script.watch(OpCode::GET_DATA, "/data", WatchKind::Data, ErrorCode::OK);
     script.disconnect();
     let backoffs = measure_backoffs(&mut script, |script| {
-        // What was asked meanwhile comes behind the watches, and is not answered.
+        // This request is sent after `setWatches` and never gets a reply.
         script.submit(OpCode::EXISTS, "/a", None);
         let xid = script.sent()[0].xid;
         script.receive(&reply(xid, 6, ErrorCode::THROTTLED_OP));

@@ -1,4 +1,4 @@
-//! Waiting for a connection that does not come: bounded, told with what was tried, and no later write without an earlier.
+//! Tests for the connection timeout, its error message and the write ordering it preserves.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn expect_unreachable(script: &Script, caller: u32) -> String {
     }
 }
 
-/// Nobody is there: every attempt fails at once, until then.
+/// Fails every connection attempt immediately until the time reaches `until`.
 fn fail_attempts(script: &mut Script, until: u64) {
     while script.now < until {
         if matches!(
@@ -36,10 +36,10 @@ fn fs_c13_requests_time_out_before_first_connection() {
     script.tick();
     let reason = expect_unreachable(&script, first);
     assert_eq!(
-        reason.replace("no connection in time", "unplugged"),
-        "no server within 20s: host-1: unplugged; host-2: unplugged"
+        reason.replace("timed out connecting", "unplugged"),
+        "failed to connect to any server within 20s: host-1: unplugged; host-2: unplugged"
     );
-    // What was asked for later does not happen either, nor what is on its way to the core.
+    // Later requests fail too, including those that have not reached the core yet.
     expect_unreachable(&script, second);
     let outputs = script.log.iter();
     assert_eq!(
@@ -54,11 +54,11 @@ fn fs_c13_requests_time_out_before_first_connection() {
         ErrorKind::Unreachable(_)
     ));
     script.log.clear();
-    // The next one waits anew, as long.
+    // The next request gets a full timeout again.
     script.now += 5_000;
     let later = script.submit(OpCode::EXISTS, "/a", None);
     let deadline = script.now + CONNECTION_TIMEOUT_MS;
-    // The longest wait between two rounds is shorter than what is left.
+    // Leave more time than the maximum backoff.
     fail_attempts(&mut script, deadline - 6_000);
     assert!(script.result(later).is_none());
     script.attach(SESSION);
@@ -67,7 +67,7 @@ fn fs_c13_requests_time_out_before_first_connection() {
         error_after_loss(&script).unwrap().kind(),
         ErrorKind::ConnectionLost
     ));
-    // On a connection it is the server's turn.
+    // The timeout no longer applies once the request is sent.
     for _ in 0..20 {
         script.advance(T / 3);
         script.receive(&event(EventType::NODE_CREATED, "/x"));
@@ -88,7 +88,7 @@ fn fs_c6_queued_requests_outlive_session_until_connection_timeout() {
     assert!(script.result(before_expiry).is_none());
     let after_expiry = script.submit(OpCode::EXISTS, "/a", None);
     fail_attempts(&mut script, deadline);
-    // No server was reached: that is the error, not the end of the session.
+    // The error is `Unreachable`, not `SessionExpired`.
     expect_unreachable(&script, before_expiry);
     expect_unreachable(&script, after_expiry);
     assert_eq!(
@@ -97,7 +97,7 @@ fn fs_c6_queued_requests_outlive_session_until_connection_timeout() {
             SessionState::Suspended { session: SESSION },
             SessionState::Lost { session: SESSION }
         ],
-        "giving up a request changes nothing of the session"
+        "a request timeout should not change the session state"
     );
     script.attach(SessionId(8));
 }
@@ -108,15 +108,15 @@ fn fs_c5_unreachable_error_describes_each_silent_host() {
         connection_timeout_ms: T + 50,
         ..config(2)
     });
-    // The first is never there, the second takes the connection and says nothing.
+    // The first host never accepts the connection. The second accepts it but never replies.
     let caller = script.submit(OpCode::EXISTS, "/a", None);
     script.advance(T / 2);
     script.start_handshake();
     script.advance(T / 2 + 50);
     let reason = expect_unreachable(&script, caller);
     assert!(
-        reason.contains(": no connection in time")
-            && reason.contains("connected, but no handshake in time"),
+        reason.contains(": timed out connecting")
+            && reason.contains("connected, but the handshake timed out"),
         "{reason}"
     );
 }
@@ -125,7 +125,7 @@ fn fs_c5_unreachable_error_describes_each_silent_host() {
 fn add_auth_times_out_but_keeps_credentials() {
     let mut script = Script::connected(config(1));
     let auth = || Bytes::from_static(b"a:b").into();
-    // On the wire when the connection is lost: from then on it waits.
+    // The auth packet is in flight when the connection drops, which starts the timeout.
     script.input(Input::AddAuth {
         scheme: "digest".to_owned(),
         auth: auth(),
@@ -137,7 +137,7 @@ fn add_auth_times_out_but_keeps_credentials() {
     fail_attempts(&mut script, deadline - 1);
     assert!(script.result(50).is_none());
     fail_attempts(&mut script, deadline);
-    // Though the session was lost meanwhile.
+    // The error is `Unreachable` even though the session expired in the meantime.
     expect_unreachable(&script, 50);
     script.attach(SessionId(8));
     assert_eq!(script.ops(), [OpCode::AUTH]);
@@ -175,7 +175,7 @@ fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
     }
     script.tick();
     expect_unreachable(&script, 50);
-    // An answer ends the wait: the next ones have all the time again.
+    // An auth reply clears the timeout, so later calls get a full one.
     script.input(Input::AddAuth {
         scheme: "digest".to_owned(),
         auth: Bytes::from_static(b"a:b").into(),
@@ -188,7 +188,7 @@ fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
     assert_eq!(script.core.connection_deadline(), None);
 }
 
-/// Else credentials that are on their way when the connection is lost fail at once, with all that waits.
+/// Otherwise a connection loss with an auth packet in flight would immediately fail all waiters.
 #[test]
 fn waiting_for_capacity_does_not_start_connection_timeout() {
     let mut script = Script::connected(Config {

@@ -1,4 +1,4 @@
-//! Credentials: on every connection, refused once and for all.
+//! Tests for resending credentials and for authentication failures.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn fs_c15_auth_failure_terminates_client() {
         slot: Caller(50, false),
     });
     script.attach(SESSION);
-    // Both, in order, before anything else.
+    // Both credentials are sent, in order, before anything else.
     assert_eq!(script.ops(), [OpCode::AUTH, OpCode::AUTH]);
     script.receive(&reply(-4, 0, ErrorCode::OK));
     let waiting = script.submit(OpCode::EXISTS, "/a", None);
@@ -42,7 +42,7 @@ fn fs_c15_auth_failure_terminates_client() {
     assert!(!debug_text.contains("hunter2") && !debug_text.contains("0123456789abcdef"));
 }
 
-/// The handshake comes first, and says nothing of credentials.
+/// A successful handshake does not mean that the server accepts the credentials.
 #[test]
 fn fs_c15_connected_is_published_only_after_auth_succeeds() {
     let secret = || Secret::from(Bytes::from_static(b"bob:hunter2"));
@@ -56,7 +56,7 @@ fn fs_c15_connected_is_published_only_after_auth_succeeds() {
     assert_eq!(script.states(), []);
     script.receive(&reply(-4, 0, ErrorCode::AUTH_FAILED));
     assert_eq!(script.states(), [SessionState::AuthFailed]);
-    // Taken, it is: on every connection anew.
+    // `Connected` is published on each connection once all credentials are accepted.
     let mut script = Script::new(with_two());
     for _ in 0..2 {
         script.attach(SESSION);
@@ -65,7 +65,7 @@ fn fs_c15_connected_is_published_only_after_auth_succeeds() {
         assert_eq!(script.states().last(), Some(&connected(SESSION)));
         script.disconnect();
     }
-    // A server that goes on without a word on them has taken them, too.
+    // A reply to a later request also implies that the credentials were accepted.
     script.attach(SESSION);
     script.submit(OpCode::EXISTS, "/a", None);
     let xid = script.sent().last().unwrap().xid;

@@ -1,4 +1,4 @@
-//! The end of a session that nobody closed: told by a server, or by the clock.
+//! Tests for session expiry, whether reported by a server or detected locally.
 
 use super::*;
 
@@ -21,11 +21,14 @@ fn fs_c6_expired_handshake_ends_watches_and_starts_new_session() {
         script.failure(pinned),
         (ErrorKind::SessionExpired, Outcome::NotDone)
     ));
-    assert!(script.result(unsent).is_none(), "it waits for the next one");
+    assert!(
+        script.result(unsent).is_none(),
+        "an unpinned request should wait for the next session"
+    );
     let expired_event = |path: &str| (EventType::NONE, KeeperState::EXPIRED, path.to_owned(), true);
     assert_eq!(script.events(), [expired_event("/a"), expired_event("/b")]);
     script.log.clear();
-    // The next session starts from nothing, by itself.
+    // The client automatically starts a new session with no carried-over state.
     let request = script.attach(SessionId(8));
     assert_eq!(
         (request.session_id, request.last_zxid_seen),
@@ -54,7 +57,7 @@ fn fs_c18_queued_write_fails_after_write_lost_with_session() {
     let write = script.submit(OpCode::CREATE2, "/b", None);
     let read = script.submit(OpCode::EXISTS, "/b", None);
     script.sent();
-    // The process was stopped: the connection and the session are over at once.
+    // A process pause outlasts both the read timeout and the session.
     script.now += T * 4 / 3;
     script.tick();
     assert!(matches!(
@@ -98,7 +101,7 @@ fn session_expires_locally_without_server() {
     script.disconnect();
     script.log.clear();
     let unsent = script.submit(OpCode::EXISTS, "/a", None);
-    // No server is there; each attempt fails at once.
+    // Every connection attempt fails immediately.
     while script.now < T * 4 / 3 - 1 {
         script.advance(1);
         script.disconnect();
@@ -116,7 +119,7 @@ fn fs_k3_long_pause_reports_session_loss_before_buffered_replies() {
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     let caller = script.submit(OpCode::EXISTS, "/a", None);
     script.sent();
-    // The process was stopped; its answer has been waiting in the socket.
+    // The process pauses while the reply sits in the socket buffer.
     script.now += T * 4 / 3;
     let mut bytes = event(EventType::NODE_DATA_CHANGED, "/a");
     bytes.extend_from_slice(&reply(2, 9, ErrorCode::OK));
@@ -137,13 +140,11 @@ fn fs_k3_long_pause_reports_session_loss_before_buffered_replies() {
     assert_eq!(script.events(), [expired_event]);
 }
 
-/// When the session is in doubt, and when it is given up.
 fn health_deadline_and_expiry(script: &Script) -> (u64, u64) {
     let deadlines = (script.core.health_deadline(), script.core.session_expiry());
     (deadlines.0.unwrap().0, deadlines.1.unwrap().0)
 }
 
-/// From when on a server may have ended the session.
 fn safety_deadline(script: &Script) -> Option<u64> {
     script.core.safety_deadline().map(|at| at.0)
 }
@@ -160,20 +161,20 @@ fn fs_k3_without_heartbeats_safety_deadline_follows_last_reply() {
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert!(script.result(caller).unwrap().is_ok());
     assert_eq!(safety_deadline(&script), Some(1_000 + T));
-    // Neither a lost connection, nor what is sent and not answered, moves it.
+    // Neither a connection loss nor a request without a reply moves the deadline.
     script.submit(OpCode::EXISTS, "/a", None);
     script.disconnect();
     script.start_handshake();
     script.disconnect();
     assert_eq!(safety_deadline(&script), Some(1_000 + T));
-    // A handshake that is answered counts from when it was sent.
+    // A successful handshake counts from the time its request was sent.
     script.now = 5_000;
     script.start_handshake();
     let sent_at = script.now;
     script.now += 300;
     script.receive(&connect_response(SESSION, T, false));
     assert_eq!(safety_deadline(&script), Some(sent_at + T));
-    // It comes before the session is given up, and is over with it.
+    // The deadline passes before local expiry and is cleared when the session ends.
     script.disconnect();
     while script.core.session_expiry().is_some() {
         assert_eq!(safety_deadline(&script), Some(sent_at + T));
@@ -198,7 +199,7 @@ fn fs_c7_shorter_timeout_after_reconnect_shortens_safety_deadline() {
     assert!(sent_at + 2_000 < T);
 }
 
-/// A server that is cut off from its ensemble does not tell the others that it hears from the session.
+/// A partitioned server cannot report session activity to the rest of the ensemble.
 #[test]
 fn fs_k3_read_only_replies_do_not_extend_safety_deadline() {
     let read_only = || Config {
@@ -209,17 +210,17 @@ fn fs_k3_read_only_replies_do_not_extend_safety_deadline() {
     let mut script = Script::connected(read_only());
     script.disconnect();
     script.start_handshake();
-    // With a longer timeout of its own.
+    // The read-only server grants a longer timeout.
     script.receive(&connect_response(SESSION, 2 * T, true));
     script.now += 1_000;
     script.submit(OpCode::EXISTS, "/a", None);
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert_eq!(safety_deadline(&script), Some(T));
-    // Back at one that takes writes.
+    // Reconnect to a writable server.
     script.disconnect();
     script.attach(SESSION);
     assert_eq!(safety_deadline(&script), Some(script.now + T));
-    // A session that only read-only servers know was never safe.
+    // A session known only to read-only servers never has a safety deadline.
     let mut script = Script::new(read_only());
     script.start_handshake();
     script.receive(&connect_response(SESSION, T, true));
@@ -243,18 +244,19 @@ fn fs_k3_delayed_reply_renews_session_from_send_time() {
     let sent_at = script.now + 100;
     script.now = sent_at;
     let caller = script.submit(OpCode::EXISTS, "/a", None);
-    // Something is heard meanwhile, or the connection would be given up: it shows nothing of the session's clock.
+    // The event keeps the connection alive but does not prove that the session was renewed.
     script.now = sent_at + T / 2;
     script.receive(&event(EventType::NODE_DATA_CHANGED, "/a"));
     assert_eq!(
         health_deadline_and_expiry(&script).0,
         T,
-        "the session's start"
+        "the deadline should still count from session creation"
     );
     script.now = sent_at + T * 9 / 10;
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert!(script.result(caller).unwrap().is_ok());
-    // A server may end the session then, and it is not given up by the client's own clock: it may live on.
+    // The health deadline counts from the send time, but local expiry counts from the reply, since
+    // the session may still be alive.
     assert_eq!(
         health_deadline_and_expiry(&script),
         (sent_at + T, script.now + T * 4 / 3),
@@ -271,7 +273,7 @@ fn fs_k3_each_reply_renews_session_from_its_own_send_time() {
     script.submit(OpCode::EXISTS, "/a", None);
     script.now = 2_000;
     script.submit(OpCode::EXISTS, "/b", None);
-    // The ping was sent at its own time, too.
+    // The ping also counts from its own send time.
     script.advance(3_000);
     assert_eq!(script.ops().last(), Some(&OpCode::PING));
     script.now = 5_500;
@@ -284,9 +286,9 @@ fn fs_k3_each_reply_renews_session_from_its_own_send_time() {
     assert_eq!(
         health_deadline_and_expiry(&script).0,
         4_000 + T,
-        "two seconds after the last request"
+        "the ping was sent two seconds after the last request"
     );
-    // At the latest when the connection counts as dead.
+    // The health deadline is capped at the read deadline.
     script.now = 8_500;
     script.submit(OpCode::EXISTS, "/c", None);
     script.receive(&reply(3, 9, ErrorCode::OK));
@@ -303,7 +305,7 @@ fn fs_k3_handshake_renews_session_from_send_time() {
     script.now = 500 + T * 9 / 10;
     script.receive(&connect_response(SESSION, T, false));
     assert_eq!(health_deadline_and_expiry(&script).0, 500 + T);
-    // An attempt that came to nothing proves nothing.
+    // A failed handshake does not renew the session.
     script.disconnect();
     script.start_handshake();
     let sent_at = script.now;
@@ -338,7 +340,7 @@ fn fs_k3_session_errors_and_auth_replies_do_not_renew_session() {
             slot: Caller(50, false),
         });
         script.receive(&reply(-4, 0, ErrorCode::OK));
-        // A ping that was not sent is not answered either.
+        // An unsolicited ping reply does not renew the session either.
         script.receive(&reply(-2, 0, ErrorCode::OK));
         assert_eq!(health_deadline_and_expiry(&script).0, T);
         assert_eq!(script.states(), []);
@@ -350,7 +352,7 @@ fn fs_k3_disconnects_from_server_that_sends_events_but_ignores_pings() {
     let mut script = Script::connected(config(1));
     let mut pings = 0;
     while script.states().is_empty() {
-        assert!(pings <= 16, "pings that nobody answers pile up");
+        assert!(pings <= 16, "too many pings in flight without a reply");
         script.advance(T / 4);
         pings += script.ops().len();
         script.receive(&event(EventType::NODE_DATA_CHANGED, "/a"));
@@ -377,10 +379,10 @@ fn fs_k3_short_pause_discards_buffered_replies_and_reconnects() {
     assert_eq!(script.attach(SESSION).session_id, SESSION);
 }
 
-/// Nothing but the client itself is to blame, and its user has to know.
+/// When a stall in the client causes the expiry, the loss reason must point to it.
 #[test]
 fn loss_reason_reports_stalled_task() {
-    // Over by the clock of the client, or because a server says so.
+    // The session expires locally in the first case and on the server in the second.
     for late in [T * 3 / 2, T * 9 / 10] {
         let mut script = Script::connected(config(1));
         let caller = script.submit(OpCode::CREATE2, "/a", None);
@@ -402,11 +404,11 @@ fn loss_reason_reports_stalled_task() {
             format!("could not run for {}.{} s", late / 1_000, late / 100 % 10),
         );
         assert!(reason.contains(&expected), "{reason}");
-        // The next session has nothing to do with it.
+        // The stall does not carry over to the next session.
         script.attach(SessionId(8));
         assert_eq!(script.core.stall_ms(), None);
     }
-    // In time, or late without harm.
+    // Running on time or slightly late is not a stall.
     let mut script = Script::connected(config(1));
     for late in [0, T / 4] {
         script.now = script.core.next_deadline().unwrap().0 + late;
@@ -418,6 +420,6 @@ fn loss_reason_reports_stalled_task() {
     script.receive(&connect_response(SessionId(0), 0, false));
     assert_eq!(
         script.core.loss_reason().as_deref(),
-        Some("a server says so")
+        Some("the server no longer recognizes the session")
     );
 }

@@ -1,13 +1,13 @@
-//! Frames that are too long, each way: they cost their own request, and nobody else's connection.
+//! Tests that an oversized request or reply fails only itself and keeps the connection.
 
 use super::*;
 
-/// What the script's servers take, and the client.
+/// The limits set by `config`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 const MAX_REPLY_BYTES: usize = 1 << 21;
 
 impl Script {
-    /// A request with a body of so many bytes, at `/long`.
+    /// Submits a request with a body of the given size.
     fn submit_bytes(&mut self, op: OpCode, bytes: usize) -> u32 {
         self.callers += 1;
         let caller = self.callers;
@@ -22,14 +22,14 @@ impl Script {
         caller
     }
 
-    /// A request that watches a path of so many bytes.
+    /// Submits a request that watches a path of the given length.
     fn submit_watch(&mut self, path_bytes: usize, kind: WatchKind) -> u32 {
         let path = format!("/{}", "p".repeat(path_bytes - 1));
         self.submit(OpCode::GET_DATA, &path, Some(kind))
     }
 }
 
-/// A reply of so many bytes in all, without its length in front.
+/// Builds a reply of the given size, excluding the length prefix.
 fn large_reply(xid: i32, bytes: usize) -> BytesMut {
     frame(|out| {
         ReplyHeader {
@@ -67,7 +67,7 @@ fn oversized_request_fails_without_being_sent() {
     script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES - 8);
     assert_eq!(script.sent()[0].body.len(), MAX_REQUEST_BYTES - 8);
     assert_eq!(script.states(), []);
-    // Nor does it wait for a connection.
+    // While disconnected, it fails without waiting for a connection.
     script.disconnect();
     let rejected = script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES);
     assert!(matches!(
@@ -91,7 +91,7 @@ fn watch_too_large_for_set_watches_is_rejected() {
         script.receive(&reply(xid, 9, ErrorCode::OK));
         assert!(script.result(caller).unwrap().is_ok());
     }
-    // A batch ends before a path that would make it too long.
+    // A batch ends before any path that would push it over the limit.
     script.disconnect();
     script.attach(SESSION);
     let sent = script.sent();
@@ -147,7 +147,11 @@ fn oversized_reply_fails_only_its_own_request() {
         for chunk in bytes.chunks(chunk_bytes) {
             buffer.extend_from_slice(chunk);
             script.input(Input::Received(&mut buffer));
-            assert!(buffer.len() < 20, "{} bytes are kept", buffer.len());
+            assert!(
+                buffer.len() < 20,
+                "{} bytes are still buffered",
+                buffer.len()
+            );
         }
         let (kind, outcome) = script.failure(read);
         assert!(
@@ -158,7 +162,7 @@ fn oversized_reply_fails_only_its_own_request() {
         let error = script.result(read).unwrap().as_ref().unwrap_err();
         assert!(!error.is_transient());
         assert!(error.to_string().contains("max_reply_bytes"), "{error}");
-        // A failed transaction is answered with the same header.
+        // The header alone does not show whether a multi succeeded.
         assert_eq!(script.failure(write).1, Outcome::Unknown);
         assert!(script.result(last).unwrap().is_ok());
         assert_eq!(script.states(), []);
@@ -197,7 +201,7 @@ fn oversized_event_is_reported_as_gap() {
     assert_eq!(script.states(), []);
 }
 
-/// A slow line, not a dead one.
+/// A slow connection must not be mistaken for a dead one.
 #[test]
 fn slow_large_reply_keeps_connection_alive() {
     for length in [MAX_REPLY_BYTES, MAX_REPLY_BYTES + 1] {
@@ -215,8 +219,11 @@ fn slow_large_reply_keeps_connection_alive() {
         }
         assert_eq!(script.states(), []);
         assert!(script.result(caller).is_some());
-        assert!(pings > 30, "the session is kept all the while: {pings}");
-        // Once it is there, pings are expected to be answered again.
+        assert!(
+            pings > 30,
+            "pings should continue during the transfer, but only {pings} were sent"
+        );
+        // After the transfer, the server must reply to pings again.
         for _ in 0..pings {
             script.receive(&reply(-2, 0, ErrorCode::OK));
         }
@@ -228,7 +235,8 @@ fn slow_large_reply_keeps_connection_alive() {
     }
 }
 
-/// Each answer to a ping proves what its own ping does, however many were sent while a long frame was coming.
+/// Each ping reply counts from its own ping's send time, however many pings piled up during a large
+/// reply.
 #[test]
 fn fs_k3_ping_replies_delayed_by_large_reply_count_from_send_time() {
     let mut script = Script::connected(config(1));
@@ -245,18 +253,18 @@ fn fs_k3_ping_replies_delayed_by_large_reply_count_from_send_time() {
     }
     let last = pings.len() - 10;
     for (index, at) in pings.into_iter().enumerate() {
-        // The last ones take their time: the client goes on to ask.
+        // Delay the last replies so that the client sends more pings in between.
         script.advance(if index < last { 0 } else { T / 4 });
         script.receive(&reply(-2, 0, ErrorCode::OK));
         let safety_deadline = script.core.safety_deadline().unwrap();
         assert!(
             safety_deadline <= Time(at + T),
-            "{safety_deadline:?} for a ping of {at}"
+            "deadline {safety_deadline:?} is too late for a ping sent at {at}"
         );
     }
 }
 
-/// How the last request failed, in words.
+/// Returns the `ConnectionLost` error message of the last request.
 fn last_error_text(script: &Script) -> String {
     let error = script.result(script.callers).unwrap().as_ref().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost));
@@ -279,12 +287,12 @@ fn connection_lost_error_includes_reason_and_hint() {
         last_error_text(&script),
         "exists \"/a\": connection lost: unplugged (outcome unknown)"
     );
-    // The client's own reasons, too.
+    // The reason is also included when the client drops the connection.
     script.attach(SESSION);
     script.submit(OpCode::EXISTS, "/a", None);
     script.receive(&reply(99, 9, ErrorCode::OK));
     assert!(
-        last_error_text(&script).contains("out of turn"),
+        last_error_text(&script).contains("out-of-order xid"),
         "{}",
         last_error_text(&script)
     );
@@ -292,7 +300,10 @@ fn connection_lost_error_includes_reason_and_hint() {
 
 #[test]
 fn session_expired_error_distinguishes_server_and_local_expiry() {
-    for (by_server, expected) in [(true, "a server says so"), (false, "no server was heard")] {
+    for (by_server, expected) in [
+        (true, "no longer recognizes"),
+        (false, "no server responded"),
+    ] {
         let mut script = Script::connected(config(1));
         script.disconnect();
         let caller = script.submit_pinned(SESSION, OpCode::EXISTS, "/a");
@@ -327,7 +338,7 @@ fn failed_handshake_error_suggests_likely_cause() {
         } else {
             script.receive(response);
         }
-        // Nobody answers the attempts after this one: its reason stays.
+        // Later attempts are still pending at the timeout, so the error keeps this reason.
         while script.result(caller).is_none() {
             script.now = script.core.next_deadline().unwrap().0;
             script.tick();

@@ -1,4 +1,4 @@
-//! What no server says: refused without a panic, at the price of the connection.
+//! Tests that malformed server input drops the connection and never panics.
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 fn fs_c14_malformed_frames_drop_connection() {
     let malformed: [&[u8]; 9] = [
         &[0xff, 0xff, 0xff, 0xff],
-        // Longer than any answer that is taken, and no answer to anything.
+        // An oversized reply that matches no request.
         b"\x7f\xff\xff\xff 0123456789abcdef",
         &[0, 0, 0, 0],
         &[0, 0, 0, 3, 1, 2, 3],
@@ -14,7 +14,7 @@ fn fs_c14_malformed_frames_drop_connection() {
         &reply(-4, 0, ErrorCode::OK),
         &event(EventType(99), "/a"),
         &event(EventType::NONE, "/a"),
-        // An event without its record.
+        // An event header without a body.
         &reply(-1, 0, ErrorCode::OK),
     ];
     for bytes in malformed {
@@ -27,7 +27,7 @@ fn fs_c14_malformed_frames_drop_connection() {
         );
         script.attach(SESSION);
     }
-    // Text that is none names no watched path.
+    // A path with invalid UTF-8 matches no watch and keeps the connection.
     let mut script = Script::connected(config(1));
     let mut bytes = event(EventType::NODE_CREATED, "/a");
     let last = bytes.len() - 1;
@@ -48,7 +48,7 @@ fn fs_c14_invalid_connect_response_establishes_no_session() {
         assert_eq!(script.states(), []);
         script.attach(SESSION);
     }
-    // Another session than the one asked for.
+    // The server returns a different session than the one requested.
     let mut script = Script::connected(config(1));
     script.disconnect();
     script.log.clear();
@@ -58,7 +58,7 @@ fn fs_c14_invalid_connect_response_establishes_no_session() {
 }
 
 proptest::proptest! {
-    /// Whatever a server says: no panic, one answer to each caller at the end, and a bound to what is kept.
+    /// Arbitrary server input never causes a panic, and every request completes exactly once.
     #[test]
     fn fs_c14_arbitrary_bytes_never_panic_or_lose_callers(frames in proptest::collection::vec(
         (proptest::option::of(-8i32..6), proptest::collection::vec(proptest::prelude::any::<u8>(), 0..80)), 0..12,
@@ -69,7 +69,7 @@ proptest::proptest! {
         }
         for (xid, bytes) in frames {
             let bytes = match xid {
-                // A likely header, then anything.
+                // A plausible xid followed by random bytes.
                 Some(xid) => frame(|out| {
                     out.extend_from_slice(&xid.to_be_bytes());
                     out.extend_from_slice(&bytes);

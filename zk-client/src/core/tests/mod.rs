@@ -1,5 +1,7 @@
-//! Scripted sessions: inputs with times, outputs as data. No runtime, no socket, no sleep. Names begin with the fault
-//! scenario (`fs_c5`) where there is one.
+//! Scripted tests of the session core, without a runtime, sockets or sleeps.
+//!
+//! Tests feed in timestamped inputs and inspect the outputs. A prefix such as `fs_c5` names the
+//! fault scenario that a test covers.
 
 mod closing;
 mod connection;
@@ -33,7 +35,7 @@ const T: u64 = 9_000;
 const CONNECTION_TIMEOUT_MS: u64 = 20_000;
 const SESSION: SessionId = SessionId(0x0100_0000_0000_0007);
 
-/// A slot with a number, abandoned at will.
+/// A reply slot with a caller id and an "abandoned" flag.
 #[derive(Debug, PartialEq)]
 struct Caller(u32, bool);
 
@@ -116,7 +118,7 @@ fn connect_response(session: SessionId, timeout: u64, read_only: bool) -> BytesM
     })
 }
 
-/// A request as the server reads it.
+/// A request as decoded by the server.
 #[derive(Debug, PartialEq)]
 struct Request {
     xid: i32,
@@ -136,7 +138,7 @@ impl Script {
         script
     }
 
-    /// Attached, nothing else said.
+    /// Returns a script with an attached session and an empty output log.
     fn connected(config: Config) -> Self {
         let mut script = Self::new(config);
         script.attach(SESSION);
@@ -155,7 +157,7 @@ impl Script {
         self.input(Input::Tick);
     }
 
-    /// Lets time pass with all deadlines in between.
+    /// Advances time by `ms`, ticking at every deadline on the way.
     fn advance(&mut self, ms: u64) {
         let end = self.now + ms;
         while let Some(Time(deadline)) = self.core.next_deadline()
@@ -172,7 +174,7 @@ impl Script {
         self.input(Input::Received(&mut bytes));
     }
 
-    /// Waits until a transport is asked for.
+    /// Advances time until the core requests a connection, and returns the host index.
     fn advance_until_connect(&mut self) -> usize {
         for _ in 0..100 {
             if let Some(Output::Connect { host, .. }) =
@@ -188,7 +190,7 @@ impl Script {
             self.now = self.now.max(deadline);
             self.tick();
         }
-        panic!("no connect: {:?}", self.log);
+        panic!("the core never requested a connection: {:?}", self.log);
     }
 
     fn start_handshake(&mut self) -> ConnectRequest {
@@ -199,7 +201,10 @@ impl Script {
             .decode(&mut out)
             .unwrap()
             .unwrap();
-        assert!(out.is_empty(), "the server has not answered yet");
+        assert!(
+            out.is_empty(),
+            "nothing may be sent before the connect response"
+        );
         ConnectRequest::decode(&mut Reader::new(&frame, "ConnectRequest")).unwrap()
     }
 
@@ -262,7 +267,7 @@ impl Script {
         caller
     }
 
-    /// Registers a watch; the request is the connection's `xid`th.
+    /// Sends a request that sets a watch, replies with `code`, and returns the watcher.
     fn watch(
         &mut self,
         op: OpCode,
@@ -287,7 +292,7 @@ impl Script {
             _ => None,
         });
         let result = results.next();
-        assert!(results.next().is_none(), "answered twice");
+        assert!(results.next().is_none(), "the request was completed twice");
         result
     }
 

@@ -1,4 +1,4 @@
-//! The safety deadline and quorum heartbeats.
+//! Tests for the safety deadline and quorum heartbeats.
 
 use zk_proto::session::{
     CheckVersionRequest, MultiHeader, MultiOp, MultiRequest, QUORUM_HEARTBEAT,
@@ -35,8 +35,9 @@ impl Script {
             .saturating_sub(self.now)
     }
 
-    /// Replies to everything for `ms`, and to heartbeats with `result`. Returns the number of
-    /// heartbeats, and the least time that was left until the deadline.
+    /// Replies to all requests for `ms`, using `result` for heartbeats.
+    ///
+    /// Returns the number of heartbeats and the minimum time left until the safety deadline.
     fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
         let (mut heartbeats, mut min_safe_ms) = (0, u64::MAX);
         for _ in 0..ms / 10 {
@@ -75,7 +76,7 @@ fn idle_session_sends_no_heartbeats_and_pings_do_not_extend_deadline() {
 
 #[test]
 fn heartbeats_keep_deadline_ahead_while_holding() {
-    // A check that fails after the session check is committed all the same.
+    // A check that fails after the session check is still committed.
     for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::NO_NODE] {
         let mut script = Script::holding(config(1));
         assert_eq!(script.serve(T / 2 - 10, result).0, 0);
@@ -161,7 +162,7 @@ fn opting_out_trusts_replies_and_sends_no_heartbeats() {
     );
 }
 
-/// The other hosts refuse connections until their election ends, as Apache ZooKeeper's do.
+/// The other hosts refuse connections until their election ends, like Apache ZooKeeper.
 #[test]
 fn holder_reconnects_in_time_despite_frozen_host_and_backoff() {
     for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {
@@ -170,7 +171,7 @@ fn holder_reconnects_in_time_despite_frozen_host_and_backoff() {
         let elected = script.now + T / 3;
         script.disconnect();
         loop {
-            // With 3, no host is frozen.
+            // Index 3 is the case with no frozen host.
             let is_frozen = script.advance_until_connect() == frozen;
             script.log.clear();
             if is_frozen {

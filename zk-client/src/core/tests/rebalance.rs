@@ -1,4 +1,4 @@
-//! Another list of hosts: who stays, who leaves, and what becomes of their requests.
+//! Tests for moving between servers after the host list changes.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn host_names(numbers: &[usize]) -> Vec<String> {
         .collect()
 }
 
-/// The host that the last connection was asked for.
+/// Returns the host index of the latest connection attempt.
 fn last_connect_host(script: &Script) -> Option<usize> {
     script.log.iter().rev().find_map(|output| match output {
         Output::Connect { host, .. } => Some(*host),
@@ -29,8 +29,11 @@ fn removed_host_is_drained_before_moving() {
     script.sent();
     script.input(Input::UpdateHosts(host_names(&[2])));
     script.advance(100);
-    assert!(!has_disconnected(&script), "it has not answered");
-    // From now on others wait for the next connection.
+    assert!(
+        !has_disconnected(&script),
+        "the move should wait for the outstanding reply"
+    );
+    // New requests now wait for the next connection.
     let queued = script.submit(OpCode::CREATE, "/b", None);
     assert_eq!(script.ops(), []);
     script.receive(&reply(1, 7, ErrorCode::OK));
@@ -42,7 +45,7 @@ fn removed_host_is_drained_before_moving() {
     assert_eq!(
         last_connect_host(&script),
         Some(0),
-        "at once, and it is the only one"
+        "the client should connect to the only host immediately"
     );
     assert_eq!(script.attach(SESSION).session_id, SESSION);
     assert_eq!(script.ops(), [OpCode::CREATE]);
@@ -100,7 +103,7 @@ fn connect_attempt_to_removed_host_is_aborted() {
     script.advance_until_connect();
     script.attach(SESSION);
     assert_eq!(script.states(), [connected(SESSION)]);
-    // Without a connection there is nothing to leave.
+    // While disconnected, the client simply uses the new list.
     script.disconnect();
     script.log.clear();
     script.input(Input::UpdateHosts(host_names(&[7, 8])));
@@ -126,5 +129,9 @@ fn host_list_update_restarts_probe() {
     assert_eq!(probed(&script).len(), 1);
     script.input(Input::UpdateHosts(host_names(&[1, 2])));
     script.tick();
-    assert_eq!(probed(&script).len(), 2, "another one is sent at once");
+    assert_eq!(
+        probed(&script).len(),
+        2,
+        "a new probe should be sent immediately"
+    );
 }

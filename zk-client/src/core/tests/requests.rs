@@ -1,4 +1,4 @@
-//! Requests: sent once, answered once, in order, and bounded.
+//! Tests for request ordering, at-most-once sending and in-flight limits.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn replies_are_matched_in_order() {
     assert_eq!(xids, [1, 2]);
     let mut both = reply(1, 9, ErrorCode::OK);
     both.extend_from_slice(&reply(2, 10, ErrorCode::NO_NODE));
-    // Byte by byte, as a slow network brings them; the driver keeps what is not a whole frame.
+    // Deliver one byte at a time. The driver's buffer retains partial frames.
     let mut pending = BytesMut::new();
     for byte in &both {
         pending.extend_from_slice(&[*byte]);
@@ -50,7 +50,7 @@ fn fs_c1_in_flight_request_fails_on_disconnect_and_is_not_resent() {
     );
 }
 
-/// A request whose future was dropped.
+/// Returns a request whose future was dropped.
 fn abandoned() -> Input<'static, Caller> {
     let submission = Submission {
         op: OpCode::CREATE2,
@@ -69,7 +69,7 @@ fn unsent_request_waits_for_next_connection() {
     script.submit(OpCode::EXISTS, "/a", None);
     script.input(abandoned());
     script.attach(SESSION);
-    // The one that nobody waits for is not sent (fs C11).
+    // The abandoned request is not sent (fs C11).
     assert_eq!(script.ops(), [OpCode::EXISTS]);
 }
 
@@ -94,7 +94,7 @@ fn fs_c18_queued_write_fails_after_earlier_write_is_lost() {
         script.failure(second),
         (ErrorKind::ConnectionLost, Outcome::NotDone)
     ));
-    // Whatever is still on its way to the core came before the loss as well.
+    // `writes_lost` makes the driver fail the writes that have not reached the core yet.
     let outputs = script.log.iter();
     let lost =
         |output: &&Output<Caller>| matches!(output, Output::Disconnect { writes_lost: true });
@@ -126,7 +126,7 @@ fn in_flight_auth_packets_are_bounded() {
     script.disconnect();
     assert!(
         script.core.has_capacity(),
-        "they wait for nothing on the wire now"
+        "no auth packets should be in flight after a disconnect"
     );
 }
 

@@ -1,5 +1,6 @@
-//! Watches that are set again in several requests, over connections that die anywhere between them: each change fires a
-//! watch once. The other side is a model of what a server does with one-shot watches (client-protocol, 8.6).
+//! Tests that a watch fires exactly once when connections drop between `setWatches` batches.
+//!
+//! The server is a model of one-shot watch handling (client-protocol, 8.6).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,20 +10,20 @@ use zk_proto::session::SetWatches;
 use super::*;
 
 const PATHS: usize = 7;
-/// Room for two paths beside what every setWatches has: seven watches take four requests.
+/// Fits two paths per `setWatches` request, so seven watches need four requests.
 const MAX_REQUEST_BYTES: usize = 50;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Somebody changes a node.
+    /// Another client changes a node.
     Change(usize),
-    /// The user reads and watches a node, if there is no watch of it.
+    /// The application reads and watches a node, unless it is already watching it.
     Watch(usize),
-    /// The server handles so many of the requests that it has.
+    /// The server handles up to this many requests.
     Serve(usize),
-    /// So many of the frames that the server wrote arrive.
+    /// The client receives up to this many frames.
     Deliver(usize),
-    /// The connection dies with all that is on it; the next one stands at once.
+    /// The connection drops, losing everything in flight, and the client reconnects immediately.
     DropConnection,
 }
 
@@ -39,15 +40,15 @@ fn step() -> impl Strategy<Value = Step> {
 struct Model {
     script: Script,
     zxid: i64,
-    /// When each node was changed last.
+    /// The zxid of each node's last change.
     changed: [i64; PATHS],
-    /// What the server has registered for the connection.
+    /// The nodes on which the server holds a watch for this connection.
     registered: BTreeSet<usize>,
     requests: VecDeque<Request>,
     frames: VecDeque<BytesMut>,
-    /// The callers of reads under way, with the node and what the read showed of it.
+    /// The reads in flight, as (caller, node, zxid read).
     reads: Vec<(u32, usize, Option<i64>)>,
-    /// By node: the watch that the user has, as what its read showed.
+    /// For each watched node, the zxid seen by the read that set the watch.
     watched: [Option<i64>; PATHS],
     fired: usize,
 }
@@ -155,7 +156,7 @@ impl Model {
         self.frames.push_back(reply);
     }
 
-    /// What the user is told.
+    /// Applies the core's replies and events to the application's view.
     fn process_outputs(&mut self) {
         for output in std::mem::take(&mut self.script.log) {
             match output {
@@ -168,8 +169,13 @@ impl Model {
                 }
                 Output::Event { event, last, .. } => {
                     let node = node(&event.path);
-                    let seen = self.watched[node].take().expect("it fires once");
-                    assert!(last && self.changed[node] > seen, "nothing has changed");
+                    let seen = self.watched[node]
+                        .take()
+                        .expect("a watch fires at most once");
+                    assert!(
+                        last && self.changed[node] > seen,
+                        "the watch fired without a change, or was not one-shot"
+                    );
                     self.fired += 1;
                 }
                 _ => {}
@@ -177,7 +183,7 @@ impl Model {
         }
     }
 
-    /// Lets all arrive that is on its way; then every change has been told.
+    /// Delivers everything in flight, then asserts that no watch missed a change.
     fn run_until_idle(&mut self) {
         while !self.requests.is_empty() || !self.frames.is_empty() {
             self.step(Step::Serve(1));
@@ -185,14 +191,14 @@ impl Model {
         }
         for (node, seen) in self.watched.iter().enumerate() {
             let lost = seen.filter(|seen| self.changed[node] > *seen);
-            assert_eq!(lost, None, "a change of {} was told to nobody", path(node));
+            assert_eq!(lost, None, "the watch on {} missed a change", path(node));
         }
     }
 }
 
 #[test]
 fn fs_c8_disconnect_between_set_watches_batches_loses_no_event() {
-    // As many answers of the four arrive on the first connection, and on the second.
+    // The number of the four `setWatches` replies that arrive on the first and second connection.
     for (first, second) in (0..=4).flat_map(|first| (0..=4).map(move |second| (first, second))) {
         let mut model = Model::new();
         (0..PATHS).for_each(|node| model.step(Step::Watch(node)));
@@ -200,14 +206,17 @@ fn fs_c8_disconnect_between_set_watches_batches_loses_no_event() {
         model.step(Step::DropConnection);
         assert_eq!(model.requests.len(), 4);
         for replies in [first, second] {
-            // The last of them was not changed while anybody looked.
+            // Change every node, including those whose watch is not restored on this connection.
             (0..PATHS).for_each(|node| model.step(Step::Change(node)));
             model.step(Step::Serve(replies));
             model.step(Step::Deliver(usize::MAX));
             model.step(Step::DropConnection);
         }
         model.run_until_idle();
-        assert_eq!(model.fired, PATHS, "cut after {first} and {second} answers");
+        assert_eq!(
+            model.fired, PATHS,
+            "disconnected after {first} and {second} replies"
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! Watches: set again, told once, removed, and told before the answers that show their changes.
+//! Tests for restoring, firing and removing watches, and for event ordering.
 
 use super::*;
 
@@ -23,7 +23,11 @@ fn fs_c8_watches_are_restored_with_last_zxid() {
     script.attach(SESSION);
     let sent = script.sent();
     assert_eq!(sent.len(), 1);
-    assert_eq!(sent[0].op, OpCode::SET_WATCHES, "known to all servers");
+    assert_eq!(
+        sent[0].op,
+        OpCode::SET_WATCHES,
+        "one-shot watches should use the opcode that all servers support"
+    );
     let mut reader = Reader::new(&sent[0].body, "SetWatches");
     let set_watches = zk_proto::session::SetWatches::decode(&mut reader).unwrap();
     let paths = |list: Option<Vec<zk_proto::jute::Ustring<'_>>>| -> Vec<String> {
@@ -34,7 +38,7 @@ fn fs_c8_watches_are_restored_with_last_zxid() {
     assert_eq!(paths(set_watches.data_watches), ["/data", "/there"]);
     assert_eq!(paths(set_watches.exist_watches), ["/absent"]);
     assert_eq!(paths(set_watches.child_watches), ["/child"]);
-    // Fires once, and is not set again after that.
+    // A restored watch fires only once.
     script.receive(&event(EventType::NODE_DATA_CHANGED, "/data"));
     assert_eq!(script.events().len(), 1);
     script.receive(&event(EventType::NODE_DATA_CHANGED, "/data"));
@@ -55,7 +59,8 @@ fn fs_c8_rejected_set_watches_drops_connection() {
         "{:?}",
         script.log
     );
-    // The next one is given them again, and what happened before the refusal is not taken for told.
+    // The next connection restores the watches again. The rejection's zxid must not advance
+    // `relative_zxid`.
     script.attach(SESSION);
     let sent = script.sent();
     assert_eq!(sent[0].op, OpCode::SET_WATCHES);
@@ -84,7 +89,11 @@ fn fs_c8_many_watches_are_restored_in_batches() {
     script.attach(SESSION);
     let sent = script.sent();
     let (batches, last) = sent.split_at(sent.len() - 1);
-    assert_eq!(last[0].op, OpCode::EXISTS, "requests go after the watches");
+    assert_eq!(
+        last[0].op,
+        OpCode::EXISTS,
+        "requests should be sent after the watches are restored"
+    );
     assert_eq!(batches.len(), 500_000usize.div_ceil(128 * 1024));
     let mut paths = 0;
     for batch in batches {
@@ -96,7 +105,7 @@ fn fs_c8_many_watches_are_restored_in_batches() {
         paths += set_watches.persistent_recursive_watches.unwrap().len();
     }
     assert_eq!(paths, 5_000);
-    // Their replies are matched; the request behind them is not shifted.
+    // The batch replies are consumed, so the following request gets its own reply.
     for request in &sent {
         script.receive(&reply(request.xid, 9, ErrorCode::OK));
     }
@@ -115,7 +124,7 @@ fn fs_c9_watch_is_not_registered_when_request_is_lost() {
     ));
     script.attach(SESSION);
     assert_eq!(script.ops(), []);
-    // The server cannot know it either: watches die with their connection.
+    // The server has no watch either, since watches are dropped with their connection.
     script.receive(&event(EventType::NODE_DATA_CHANGED, "/a"));
     assert_eq!(script.events(), []);
 }
@@ -157,7 +166,7 @@ fn persistent_watches_get_gap_after_restore() {
     script.disconnect();
     assert_eq!(script.events(), []);
     script.attach(SESSION);
-    // Not before: a change that comes first would be told by nobody.
+    // The gap must wait for the restore, or a change between the two would go unreported.
     assert_eq!(script.events(), []);
     let set_watches = script.sent();
     assert_eq!(set_watches[0].op, OpCode::SET_WATCHES2);
@@ -176,7 +185,7 @@ fn dropping_last_watcher_removes_server_watch() {
     let second = script.watch(OpCode::EXISTS, "/a", WatchKind::Exists, ErrorCode::OK);
     script.input(Input::Unwatch(first));
     assert_eq!(script.ops(), []);
-    // A request on the wire may set it anew: the removal would come behind it.
+    // The removal is deferred, because it would cancel a watch set by the in-flight request.
     script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));
     assert_eq!(script.ops(), [OpCode::GET_DATA]);
     script.input(Input::Unwatch(second));
@@ -187,13 +196,14 @@ fn dropping_last_watcher_removes_server_watch() {
     assert_eq!(script.states(), []);
 }
 
-/// Servers before 3.9 would let each of these requests end a watch of another kind on the path (client-protocol, 8.2).
+/// Before 3.9, each of these requests would cancel a different kind of watch on the same path
+/// (client-protocol, 8.2).
 #[test]
 fn watches_on_same_path_do_not_cancel_each_other() {
     let mut script = Script::connected(config(1));
     let recursive = WatchKind::Recursive;
     let recursive = script.watch(OpCode::ADD_WATCH, "/a", recursive, ErrorCode::OK);
-    // The recursive watch tells of the node itself, and not of the list of its children.
+    // The recursive watch covers the node's data but not its child list.
     for (op, kind, sets_watch) in [
         (OpCode::GET_DATA, WatchKind::Data, false),
         (OpCode::GET_CHILDREN2, WatchKind::Child, true),
@@ -212,7 +222,7 @@ fn watches_on_same_path_do_not_cancel_each_other() {
     assert_eq!(both.persistent_watches, both.persistent_recursive_watches);
     script.receive(&reply(sent.xid, 7, ErrorCode::OK));
 
-    // Such a server tells of the child only; the others have a zxid.
+    // An event without a zxid comes from an older server, which reports only the child's creation.
     script.log.clear();
     script.receive(&event(EventType::NODE_CREATED, "/a/b"));
     let events: Vec<_> = script.events().into_iter().map(|it| (it.0, it.2)).collect();
@@ -220,7 +230,7 @@ fn watches_on_same_path_do_not_cancel_each_other() {
     let child = (EventType::NODE_CREATED, "/a/b".to_owned());
     assert_eq!(events, [child, list(), list()]);
 
-    // What stays is set again behind the removal, with what the client has seen.
+    // The remaining watches are restored after the removal, relative to the last zxid seen.
     script.input(Input::Unwatch(recursive));
     let sent = script.sent();
     assert_eq!(sent[0].op, OpCode::REMOVE_WATCHES);
@@ -228,7 +238,8 @@ fn watches_on_same_path_do_not_cancel_each_other() {
     assert_eq!(set_watches.relative_zxid, Zxid(7));
     assert_eq!(set_watches.data_watches, set_watches.persistent_watches);
     assert_eq!(set_watches.persistent_recursive_watches, Some(Vec::new()));
-    // A server that cannot remove one kind is silent about the list until it has taken the others again.
+    // A server that rejects the removal reports no child changes until the watches are restored, so
+    // the gap is delivered then.
     script.log.clear();
     script.receive(&reply(sent[0].xid, 7, ErrorCode::MARSHALLING_ERROR));
     assert_eq!(script.events(), []);
