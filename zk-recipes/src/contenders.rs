@@ -1,6 +1,7 @@
-//! What queues at a path, whoever made it: for tools that know a path and not which recipe uses it.
+//! Inspection of the contenders at a path, for tools that do not know which recipe uses it.
 //!
-//! The names of nodes tell the recipe. Who waits for whom is decided as in the recipe itself, by [`order`](crate::kit::order).
+//! Node names identify the recipe. The wait order comes from [`order`](crate::kit::order), as it
+//! does in the recipes themselves.
 
 use std::fmt;
 
@@ -16,26 +17,33 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::participant::Participant;
 
-/// Which recipe the nodes of a queue belong to. Those of different kinds do not wait for each other.
+/// The recipe that a contender node belongs to.
+///
+/// Contenders of different kinds do not exclude each other, even on the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum RecipeKind {
-    /// Curator's `InterProcessMutex`, and [ours](crate::InterProcessMutex).
+    /// An [`InterProcessMutex`](crate::InterProcessMutex), from this crate or Curator.
     Mutex,
-    /// Curator's `InterProcessReadWriteLock`, and [ours](crate::InterProcessReadWriteLock).
+    /// An [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock), from this crate or
+    /// Curator.
     ReadWriteLock,
-    /// Curator's `LeaderLatch`, and [ours](crate::LeaderLatch).
+    /// A [`LeaderLatch`](crate::LeaderLatch), from this crate or Curator.
     LeaderLatch,
-    /// kazoo's `Lock`, `ReadLock` and `WriteLock`, and what is built on them, such as its `Election`. Its `Lock` does not wait for
-    /// a `ReadLock`; the names do not tell it from a `WriteLock`, which does.
+    /// A kazoo `Lock`, `ReadLock` or `WriteLock`, or a recipe built on them, such as `Election`.
+    ///
+    /// A `WriteLock` waits for a `ReadLock` and a `Lock` does not, but the two cannot be
+    /// distinguished by their node names.
     KazooLock,
-    /// Curator's `InterProcessSemaphoreV2` and `InterProcessSemaphoreMutex`, and [ours](crate::InterProcessSemaphoreV2). Their nodes
-    /// are below two children of the path.
+    /// An [`InterProcessSemaphoreV2`](crate::InterProcessSemaphoreV2) or
+    /// `InterProcessSemaphoreMutex`, from this crate or Curator.
+    ///
+    /// Its nodes live under two children of the path, `locks` and `leases`.
     Semaphore,
 }
 
 impl RecipeKind {
-    /// Those whose nodes are children of the path.
+    /// The kinds whose contender nodes are direct children of the path.
     const WITH_DIRECT_CHILDREN: [Self; 4] = [
         Self::Mutex,
         Self::ReadWriteLock,
@@ -43,8 +51,10 @@ impl RecipeKind {
         Self::KazooLock,
     ];
 
-    /// The kinds of the queues at `path` that have participants now. Whoever is about to queue there can see from it that others would
-    /// not wait.
+    /// Returns the kinds of recipe that currently have participants at `path`.
+    ///
+    /// Use this before acquiring a lock to detect contenders of another kind, which would not wait
+    /// for it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -60,11 +70,11 @@ impl RecipeKind {
     ///
     /// # Errors
     ///
-    /// As [`Contenders::read`].
+    /// Same as [`Contenders::read`].
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn detect<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Vec<Self>, Error> {
         let path = path.into_path();
         let (_, children) = list_children(client, &path).await?;
@@ -96,13 +106,14 @@ impl RecipeKind {
         Ok(kinds)
     }
 
-    /// The kind of queue that a child with this name takes part in; `None` if it takes part in none.
+    /// Returns the recipe that names its nodes this way, or `None` if `name` is not a contender.
     fn from_child_name(name: &str) -> Option<Self> {
         let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
         kinds.find(|kind| kind.rules().is_contender(name))
     }
 
-    /// The same of a node that an [error](crate::ErrorKind::RecipeConflict) names, which can be a lease.
+    /// Returns the recipe that owns the node named in a
+    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) error, which may be a semaphore lease.
     pub(crate) fn from_conflicting_node(node: &str) -> Option<Self> {
         match node.split_once('/') {
             Some(_) => Some(Self::Semaphore),
@@ -119,7 +130,7 @@ impl RecipeKind {
             Self::LeaderLatch => QueueRules::new(Role::exclusive(LATCH_NAME)),
             Self::KazooLock => QueueRules::new(Role::exclusive(KAZOO_LOCK_NAME))
                 .with_role(Role::shared(KAZOO_READER_NAME)),
-            // Of its leases.
+            // These rules apply to the lease nodes.
             Self::Semaphore => QueueRules::new(Role::shared(LEASE_NAME)),
         }
     }
@@ -151,22 +162,23 @@ fn queue(client: &Client, path: &str, kind: RecipeKind) -> Result<Queue, Error> 
     Queue::new(client, path, kind.rules(), QueueOptions::default())
 }
 
-/// The path as it was checked, and the names of the children.
+/// Returns the validated path and the names of its children.
 async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<String>), Error> {
-    // Of any kind: the names are not looked at yet.
+    // Any kind will do, because listing children does not interpret their names.
     let any_queue = queue(client, path, RecipeKind::Mutex)?;
     let names = any_queue.children(client).await;
     let names = names.map_err(|error| Error::from_client(any_queue.path(), error))?;
     Ok((any_queue.path, names))
 }
 
-/// Those who have a lease of a semaphore, and then those who want one.
+/// Returns a semaphore's lease holders, followed by its waiters.
 ///
-/// How many leases there may be is not written anywhere. But whoever creates the node of a lease keeps the first place of the queue
-/// until the lease is granted.
+/// The lease limit is not stored in ZooKeeper. A pending lease can still be recognized, because its
+/// creator stays at the head of the lock queue until the lease is granted.
 async fn semaphore_participants(client: &Client, path: &str) -> Result<Vec<Participant>, Error> {
     let [locks, leases] = SEMAPHORE_CHILDREN.map(|child| child_path(path, child));
-    // Whoever gets its lease between the two is in the second list as well.
+    // Read the waiters first, so that a client granted a lease between the two reads appears in
+    // both lists.
     let waiting = queue(client, &locks, RecipeKind::Mutex)?.explain().await?;
     let leases = queue(client, &leases, RecipeKind::Semaphore)?
         .explain()
@@ -189,12 +201,13 @@ fn merge_waiters_and_leases(
         });
         match pending_lease {
             Some(pending_lease) => {
-                // It is there once, with the node of its lease, and whoever is behind it waits for that.
+                // List the first waiter only once, under its lease node, and point later waiters at
+                // that node.
                 let later = waiting.as_mut_slice().iter_mut();
                 for other in later.filter(|other| other.waits_for.as_ref() == Some(&first.path)) {
                     other.waits_for = Some(pending_lease.path.clone());
                 }
-                // Whoever has the only lease holds.
+                // If this is the only lease, it is held rather than pending.
                 pending_lease.waits_for = oldest.filter(|oldest| *oldest != pending_lease.path);
             }
             None => {
@@ -210,18 +223,21 @@ fn merge_waiters_and_leases(
     leases
 }
 
-/// All who queue at a path, by the kind of their queue, and its other children. Printed, it has a line for each of them.
+/// A listing of the contenders at a path, grouped by recipe.
+///
+/// It also includes the children that belong to no recipe. The `Display` output has one line per
+/// node.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{InterProcessMutex, RecipeKind, Contenders};
+/// use zk_recipes::{Contenders, InterProcessMutex, RecipeKind};
 ///
 /// let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire().await?;
-/// let queues = Contenders::read(&client, "/locks/report").await?;
-/// let (kind, participants) = &queues.by_recipe[0];
+/// let contenders = Contenders::read(&client, "/locks/report").await?;
+/// let (kind, participants) = &contenders.by_recipe[0];
 /// assert_eq!(*kind, RecipeKind::Mutex);
 /// assert_eq!(participants[0].path.as_path(), guard.path());
 /// # Ok(()) }
@@ -229,25 +245,30 @@ fn merge_waiters_and_leases(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contenders {
-    /// The path.
+    /// The path that was read.
     pub path: ZPathBuf,
-    /// One entry for each kind that has participants, who come in the order of their arrival.
+    /// The participants in arrival order, for each recipe that has any.
     pub by_recipe: Vec<(RecipeKind, Vec<Participant>)>,
-    /// Names of children that take part in no queue.
+    /// The names of children that belong to no known recipe.
     pub foreign_children: Vec<String>,
 }
 
 impl Contenders {
-    /// Reads who queues at `path`, each participant as of one moment. Nobody does where there is no node.
+    /// Reads the contenders at `path`.
+    ///
+    /// Each participant is read atomically, but the listing as a whole is not. If `path` does not
+    /// exist, the listing is empty.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath); [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) where
-    /// this client may not read the nodes, or if there is no connection for as long as its requests wait for one.
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if the client lacks permission to read the nodes,
+    ///   or cannot connect within its connection timeout.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let (path, mut foreign_children) = list_children(client, &path.into_path()).await?;
         let kinds = RecipeKind::detect_among(client, path.as_str(), &foreign_children).await?;
@@ -268,7 +289,7 @@ impl Contenders {
                         .participants
                 }
             };
-            // All of them may have left since.
+            // Every participant may have left since the children were listed.
             if !participants.is_empty() {
                 by_recipe.push((kind, participants));
             }
@@ -285,14 +306,14 @@ impl fmt::Display for Contenders {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.path)?;
         if self.by_recipe.is_empty() {
-            f.write_str("nobody takes part")?;
+            f.write_str("no participants")?;
         }
         for (index, (kind, participants)) in self.by_recipe.iter().enumerate() {
             match index {
                 0 => write!(f, "{kind}")?,
                 _ => write!(
                     f,
-                    "\n{}: {kind}, whose nodes those above do not wait for",
+                    "\n{}: {kind} (the participants above do not wait for these)",
                     self.path
                 )?,
             }
@@ -301,10 +322,7 @@ impl fmt::Display for Contenders {
             }
         }
         for name in &self.foreign_children {
-            write!(
-                f,
-                "\n  {name:?} takes no part: its name is that of no participant"
-            )?;
+            write!(f, "\n  {name:?} is ignored: not a participant node")?;
         }
         Ok(())
     }

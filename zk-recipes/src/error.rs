@@ -1,5 +1,7 @@
-//! The error of all recipes. *Lost* (another client may hold it now) is a different kind from a request that failed. A time-out is
-//! no error.
+//! The error type shared by all recipes.
+//!
+//! Losing a lock, which another client may now hold, is reported separately from a failed request.
+//! Timing out while waiting is not an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +15,10 @@ use crate::kit::attempt_error::AttemptError;
 use crate::kit::hold_state::LossReason;
 use crate::kit::stop::StopReason;
 
-/// What went wrong, and at which path. Its text says what to do next.
+/// An error from a recipe.
+///
+/// It carries the [path](Self::path) and the [kind](Self::kind) of failure. Most messages also
+/// suggest how to recover.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -25,22 +30,23 @@ use crate::kit::stop::StopReason;
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
 /// server.expire_session(client.session_id());
-/// let stopped = guard.run(std::future::pending::<()>()).await.unwrap_err();
-/// assert!(stopped.is_lost());
-/// println!("{stopped}");
+/// let error = guard.run(std::future::pending::<()>()).await.unwrap_err();
+/// assert!(error.is_lost());
+/// println!("{error}");
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Error {
     path: String,
     kind: ErrorKind,
-    /// What the client says of a session that was lost, or is not heard of.
+    /// The client's explanation of why the session expired or could not be confirmed.
     loss_detail: Option<Arc<str>>,
-    /// What to do next, where that is not to acquire it again.
+    /// Recovery advice that replaces the default suggestion to acquire again.
     hint: Option<&'static str>,
 }
 
-/// The same text as with `{}`: it is what `unwrap`, and a `main` that returns the error, print. `{:#?}` shows the parts.
+/// Formats like `Display`, so that `unwrap` and an error returned from `main` print a readable
+/// message. Use `{:#?}` to see the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
@@ -54,143 +60,187 @@ impl fmt::Debug for Error {
     }
 }
 
-/// Why a recipe failed.
+/// The cause of an [`Error`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Something was held, or waited for by a recipe that is told to fail then, and is no more: this client does not have it, and
-    /// another one may.
+    /// The lock, lease or other hold was lost, and another client may now have it.
+    ///
+    /// A waiter also gets this error if its recipe is configured to fail instead of rejoining the
+    /// queue.
     Lost(LossReason),
-    /// The safety deadline has passed, so another client may hold this now. Whether this client
-    /// still does is not known yet; [`wait_resolved`](crate::Guard::wait_resolved) waits until it is.
+    /// The safety deadline has passed, so another client may now hold the lock.
+    ///
+    /// It is not yet known whether the session survived. Use
+    /// [`wait_resolved`](crate::Guard::wait_resolved) to wait for the outcome.
     MayHaveExpired,
-    /// Whether something is held is in doubt, because the connection is lost. See
-    /// [`HoldState::Suspended`](crate::HoldState::Suspended).
+    /// The connection was lost, so ownership of the lock is in doubt.
+    ///
+    /// See [`HoldState::Suspended`](crate::HoldState::Suspended).
     Suspended,
-    /// The client was closed: with it nothing can be asked any more.
+    /// The client was closed and can no longer send requests.
     Closed,
-    /// A request failed for good: the server refused it, or there was none. Nothing is held then, and a node that was made for it
-    /// is being removed. With what the client says of it.
+    /// A request failed and will not be retried, because the server rejected it or no server was
+    /// reachable.
+    ///
+    /// If the request was part of an acquisition, nothing is held, and any node created for it is
+    /// being deleted.
     Request(zk_client::Error),
-    /// The node of a [`SharedCount`](crate::SharedCount) or a [`DistributedAtomicLong`](crate::DistributedAtomicLong) holds so many bytes,
-    /// which are less than a number has.
+    /// The node of a [`SharedCount`](crate::SharedCount) or
+    /// [`DistributedAtomicLong`](crate::DistributedAtomicLong) has too few bytes to decode as a
+    /// number.
     InvalidCounter {
-        /// How many there are.
+        /// The length of the node's data, in bytes.
         bytes: usize,
-        /// How many a number has.
+        /// The size of the counter's integer type, in bytes.
         needed: usize,
     },
-    /// The sum is greater or less than the numbers of its kind can be. Nothing was changed.
+    /// The result would overflow the counter's integer type. The counter is unchanged.
     OutOfRange,
-    /// The version of a node has come to -1, after 2^32 - 1 writes. Servers take that for any version: what is set now could undo the
-    /// write of somebody else. Nothing was sent. A write of another kind gives the node another version.
+    /// The node's version has wrapped around to -1 after 2^32 - 1 writes.
+    ///
+    /// The server treats -1 as "any version", so a conditional write could overwrite another
+    /// client's update. The write was not sent. An unconditional write advances the version and
+    /// clears this error.
     VersionWrapped,
-    /// The data of a node are no value of the program's type, or those of several nodes together make none: this is why, and what to do. Of a
-    /// `Configuration`, the error's path is that of the node that is to blame.
+    /// The data of a node, or of a subtree, could not be deserialized into the requested type.
+    ///
+    /// The string gives the reason and a suggested fix. For a `Configuration`, [`Error::path`] is
+    /// the offending node.
     Deserialize(Arc<str>),
-    /// A value cannot be written in the format of its node, for this reason. Nothing was sent.
+    /// The value could not be serialized, for the given reason. No request was sent.
     Serialize(Arc<str>),
-    /// More leases were asked for than there ever are, or none. Nothing was sent.
+    /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
+    /// sent.
     InvalidLeaseCount {
-        /// How many were asked for.
+        /// The number of leases requested.
         requested: u32,
-        /// How many there are.
+        /// The semaphore's lease limit.
         max_leases: u32,
     },
-    /// The locks of a multi-lock or the paths of a queue do not go together, or a barrier is for nobody. Nothing was sent.
+    /// An argument is invalid, for the given reason. No request was sent.
+    ///
+    /// Examples are incompatible locks in a multi-lock, conflicting queue paths, and a barrier with
+    /// zero members.
     InvalidArgument(&'static str),
-    /// A member of a [`CyclicBarrier`](crate::CyclicBarrier) was lost before all had arrived, and all are told so. Whoever waits again does
-    /// so for the next generation.
+    /// A [`CyclicBarrier`](crate::CyclicBarrier) lost a member before all members had arrived.
+    ///
+    /// Every remaining member gets this error. Calling `wait` again waits for the next generation.
     #[doc(alias = "BrokenBarrierException")]
     BarrierBroken {
-        /// The generation that nobody passed.
+        /// The generation that was broken.
         generation: u64,
     },
-    /// The members of a [`CyclicBarrier`](crate::CyclicBarrier) do not agree with whoever wants to join. He did not.
+    /// The join failed because the [`CyclicBarrier`](crate::CyclicBarrier) exists with a different
+    /// size or `break_on_loss` setting.
     BarrierConfigMismatch {
-        /// How many members it is for, as those say who are there.
+        /// The size of the existing barrier.
         members: usize,
-        /// Whether the loss of a member breaks a generation.
+        /// The `break_on_loss` setting of the existing barrier.
         break_on_loss: bool,
     },
-    /// A transaction with this id is not finished yet. Nothing was begun.
+    /// An unfinished transaction already has this id. No new transaction was started.
     TransactionExists,
-    /// There is no such transaction any more: its coordinator has finished it, or somebody has deleted its node.
+    /// The transaction no longer exists, because its coordinator finished it or its node was
+    /// deleted.
     TransactionNotFound,
-    /// A participant has said no to a transaction, and another process has said yes for it before. That yes counts.
+    /// The participant voted no, but another process had already voted yes under the same name. The
+    /// yes vote stands.
     ConflictingVote,
-    /// Another process has begun to coordinate transactions at this path. This one began nothing.
+    /// Another process has taken over as the coordinator for this path. No transaction was started.
     NotCoordinator,
-    /// The node of a transaction holds something else, or what a newer version has written.
+    /// The transaction node contains unrelated data, or was written by a newer version of this
+    /// crate.
     InvalidTransaction,
-    /// An owner holds the lock for reading and asked for it for writing: it would wait for itself. Nothing was sent. Release it
-    /// first.
+    /// The owner requested the write lock while holding the read lock, which would deadlock.
+    ///
+    /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
-    /// A node is in the place of one that is to be kept, and is of another kind: it could hold what somebody needs, and is left alone.
-    /// Delete it, or choose another path.
+    /// The path is occupied by a different kind of node than the recipe expects.
+    ///
+    /// The existing node is left untouched, because it may contain data that another client needs.
+    /// Delete it or choose another path.
     NodeKindConflict {
-        /// Whether it is an ephemeral one.
+        /// Whether the existing node is ephemeral.
         ephemeral: bool,
     },
-    /// The path is used by another recipe, of this crate, Curator or kazoo: the nodes of the two do not wait for each other, and both would
-    /// hold. This one came second, and does not take part. See [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
+    /// A different recipe, from this crate, Curator or kazoo, is already using the path.
+    ///
+    /// The two recipes do not exclude each other, so both could hold the lock at once. This one
+    /// arrived second and has withdrawn. See
+    /// [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
     RecipeConflict {
-        /// The node of the other one that shows it: a child of the path, or `leases/` and the name of a lease.
+        /// The other recipe's node, relative to the path: a child name, or `leases/<name>` for a
+        /// semaphore.
         node: String,
     },
-    /// Leadership is handed over by whoever has it, and this one does not lead, or not any more. The queue is as it was.
+    /// The handover failed because this participant is not the current leader. The election queue
+    /// is unchanged.
     NotLeader,
-    /// Nobody who waits behind the leader has this id. The queue is as it was.
+    /// No waiting election candidate has the given id. The election queue is unchanged.
     ParticipantNotFound {
-        /// The id that was asked for.
+        /// The requested id.
         id: String,
     },
-    /// Between the leader and the one who is to lead next somebody waits who may not queue again if it were moved to the end: a Java
-    /// program, a mutex, or an older version of this crate. The queue is as it was.
+    /// A participant queued between the leader and the chosen successor cannot be moved to the
+    /// back.
+    ///
+    /// Java programs, mutexes and older versions of this crate might not rejoin the queue after
+    /// being moved. The election queue is unchanged.
     NotMovable {
-        /// The name of its node.
+        /// The name of that participant's node.
         node: String,
     },
-    /// The work of a [`LeaderSelector`](crate::LeaderSelector) was dropped, because somebody called
+    /// A [`LeaderSelector`](crate::LeaderSelector) job was canceled by
     /// [`interrupt_leadership`](crate::LeaderSelector::interrupt_leadership).
     Interrupted,
-    /// The node is that of a leader latch, which nobody may write to: others that wait for its end would not notice it any more. Nothing
-    /// was sent.
+    /// The node belongs to a leader latch and cannot be revoked. No request was sent.
+    ///
+    /// Writing to the node would consume the watches of waiting latches, which would then miss its
+    /// deletion.
     NotRevocable,
-    /// The guard is not one of this lock, held for writing. Nothing was sent.
+    /// The guard does not belong to this lock's write lock. No request was sent.
     WriteLockNotHeld,
-    /// The recipe's path, or with a node's name that node's path, is malformed. Nothing was sent.
+    /// The recipe's path, or a node path derived from it, is malformed. No request was sent.
     BadPath(PathError),
-    /// Nodes of this name, with a sequence number behind it, could not be told from others: it is empty, has a slash, or
-    /// is dashes only. Nothing was sent.
+    /// The name cannot be used for a node. No request was sent.
+    ///
+    /// A name must not be empty or contain a slash. A lock name also must not consist only of
+    /// dashes, which would make its sequence number ambiguous.
     BadName(String),
-    /// More items are to be put at once than there may be in the queue. Nothing was sent.
+    /// The batch has more items than the queue's capacity. No request was sent.
     TooManyItems {
-        /// How many.
+        /// The number of items in the batch.
         items: usize,
-        /// How many there may be.
+        /// The maximum number of items in the queue.
         limit: u32,
     },
-    /// The node of a queue holds something that no queue has put there. It was set aside, and the consumer goes on.
+    /// A node in the queue does not contain a valid item.
+    ///
+    /// The node was moved to the dead-letter path, and the consumer remains usable.
     InvalidItem {
         /// The name of the node.
         node: String,
-        /// What is wrong with it.
+        /// The reason the item is invalid.
         reason: &'static str,
     },
-    /// The session ended while an item was being taken out of a queue: this process may be the one that has it, or the item is in the queue
-    /// still. Whoever must not lose an item works on it; it may be done twice then.
+    /// The session ended while an item was being taken from a queue.
+    ///
+    /// The item may still be in the queue, or this error may carry the only copy. If you cannot
+    /// afford to lose the item, process it and accept that it may be processed twice.
     TakeOutcomeUnknown {
-        /// The item.
+        /// The item's data.
         data: Bytes,
     },
-    /// The recipe's nodes are to hold so many bytes that a server, as it comes, closes the connection on which they are sent: the
-    /// create would be repeated for ever. Nothing was sent.
+    /// The data exceeds the server's default request size limit. No request was sent.
+    ///
+    /// A server closes the connection when it receives an oversized request, so the recipe would
+    /// retry forever.
     TooLarge {
-        /// How many.
+        /// The size of the data, in bytes.
         bytes: usize,
-        /// How many there may be.
+        /// The maximum size, in bytes.
         limit: usize,
     },
 }
@@ -206,13 +256,15 @@ impl Error {
         }
     }
 
-    /// Says this instead of "acquire it again" where something was held that nobody acquires.
+    /// Replaces the default "acquire it again" advice, for holds that the caller does not acquire
+    /// directly.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
         self
     }
 
-    /// With the reason that this client knows, where the cause is the end or the silence of this session.
+    /// Attaches the client's explanation if the error means that `session` has expired or may have
+    /// expired.
     pub(crate) fn with_loss_detail(mut self, client: &Client, session: SessionId) -> Self {
         if matches!(
             self.kind,
@@ -223,17 +275,19 @@ impl Error {
         self
     }
 
-    /// The recipe's path; of a multi-lock all of them.
+    /// Returns the recipe's path. For a multi-lock, this lists the paths of all its locks.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Why.
+    /// Returns the cause of the error.
     pub fn kind(&self) -> &ErrorKind {
         &self.kind
     }
 
-    /// What the client says, where a request failed: which one, and about which node.
+    /// Returns the underlying client error if a request failed.
+    ///
+    /// The client error identifies the operation and the node.
     pub fn client_error(&self) -> Option<&zk_client::Error> {
         match &self.kind {
             ErrorKind::Request(error) => Some(error),
@@ -241,24 +295,27 @@ impl Error {
         }
     }
 
-    /// The server's code, where it was the server that refused.
+    /// Returns the ZooKeeper error code if the server rejected a request.
     pub fn code(&self) -> Option<ErrorCode> {
         self.client_error()?.code()
     }
 
-    /// Whether something that was held, or waited for, is known to be lost: this client does not have it any more, and another one
-    /// may.
+    /// Returns `true` if the lock, or the caller's position in its queue, is known to be lost.
+    ///
+    /// Another client may now hold the lock.
     pub fn is_lost(&self) -> bool {
         matches!(self.kind, ErrorKind::Lost(_))
     }
 
-    /// Whether it is not known if something is held still: [`Suspended`](ErrorKind::Suspended) or
+    /// Returns `true` if it is unknown whether the lock is still held.
+    ///
+    /// This covers [`Suspended`](ErrorKind::Suspended) and
     /// [`MayHaveExpired`](ErrorKind::MayHaveExpired).
     pub fn is_in_doubt(&self) -> bool {
         matches!(self.kind, ErrorKind::Suspended | ErrorKind::MayHaveExpired)
     }
 
-    /// Whether the client was closed.
+    /// Returns `true` if the operation failed because the client was closed.
     pub fn is_closed(&self) -> bool {
         matches!(self.kind, ErrorKind::Closed)
     }
@@ -287,7 +344,8 @@ impl Error {
         Self::new(path.as_ref(), kind)
     }
 
-    /// Of a write that may have been done: also where the client was closed, its error says so.
+    /// Converts the error from a write, preserving an unknown outcome even if the client was
+    /// closed.
     pub(crate) fn from_write(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         match error.outcome() {
             Outcome::Unknown => Self::new(path.as_ref(), ErrorKind::Request(error)),
@@ -295,7 +353,7 @@ impl Error {
         }
     }
 
-    /// Of a request on which nothing hangs.
+    /// Converts the error from a request whose outcome the caller does not need to know.
     pub(crate) fn from_client(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         let kind = match error.kind() {
             zk_client::ErrorKind::Closed => ErrorKind::Closed,
@@ -316,97 +374,102 @@ impl fmt::Display for Error {
         match &self.kind {
             ErrorKind::Lost(loss) => {
                 let default_hint = match loss {
-                    LossReason::ClientClosed => "to go on, acquire it again with another client",
-                    _ => "to go on, acquire it again",
+                    LossReason::ClientClosed => "acquire it again with a new client",
+                    _ => "acquire it again to continue",
                 };
                 let hint = self.hint.unwrap_or(default_hint);
-                write!(
-                    f,
-                    "what was held at {path} is lost: {loss}{loss_detail}; {hint}"
-                )
+                write!(f, "lost ownership of {path}: {loss}{loss_detail}; {hint}")
             }
             ErrorKind::MayHaveExpired => {
-                let default_hint = "wait until that is settled, or acquire it again";
+                let default_hint =
+                    "wait until the session recovers or expires, or acquire it again";
                 let hint = self.hint.unwrap_or(default_hint);
                 write!(
                     f,
-                    "{path} may be lost: no quorum confirmed the session before its safety deadline{loss_detail}; {hint}"
+                    "ownership of {path} may be lost: no quorum confirmed the session before its \
+                     safety deadline{loss_detail}; {hint}"
                 )
             }
             ErrorKind::Suspended => write!(
                 f,
-                "what is held at {path} is in doubt: the connection is lost; wait until that is settled"
+                "ownership of {path} is in doubt: the connection was lost; wait until the session \
+                 recovers or expires"
             ),
-            ErrorKind::Closed => write!(f, "{path}: the client is closed; use another one"),
+            ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
             ErrorKind::InvalidCounter { bytes, needed } => write!(
                 f,
-                "{path}: the node holds {bytes} bytes, and a number here has {needed}; set() it, or choose another path"
+                "{path}: invalid counter: expected {needed} bytes, found {bytes}; overwrite it \
+                 with set(), or choose another path"
             ),
             ErrorKind::OutOfRange => write!(
                 f,
-                "{path}: the sum is out of the range of such numbers, and nothing was changed; with try_update() you decide what comes then"
+                "{path}: the counter would overflow and was not changed; use try_update() to \
+                 handle overflow yourself"
             ),
             ErrorKind::VersionWrapped => write!(
                 f,
-                "{path}: the node's version is -1, which servers take for any; set() it once, and read it again"
+                "{path}: conditional write not sent: the node's version has wrapped to -1, which \
+                 matches any version; call set() once, then read the value again"
             ),
-            ErrorKind::Deserialize(reason) => write!(
-                f,
-                "{path}: what is written there cannot be read as a value of this program: {reason}"
-            ),
+            ErrorKind::Deserialize(reason) => {
+                write!(f, "{path}: failed to deserialize the value: {reason}")
+            }
             ErrorKind::Serialize(reason) => write!(
                 f,
-                "{path}: the value cannot be written, and nothing was changed: {reason}"
+                "{path}: failed to serialize the value, so nothing was written: {reason}"
             ),
             ErrorKind::InvalidLeaseCount {
                 requested,
                 max_leases,
             } => write!(
                 f,
-                "{path}: {requested} leases were asked for, and there are {max_leases}; ask for 1 to {max_leases}"
+                "{path}: invalid lease count {requested}; request between 1 and {max_leases} leases"
             ),
             ErrorKind::InvalidArgument(reason) => write!(f, "{path}: {reason}"),
             ErrorKind::BarrierBroken { generation } => write!(
                 f,
-                "{path}: generation {generation} is broken, because a member was lost before all had arrived; do its step again, and \
-                 wait for the next one"
+                "{path}: barrier generation {generation} is broken: a member was lost before all \
+                 members arrived; repeat the step and wait again"
             ),
             ErrorKind::BarrierConfigMismatch {
                 members,
                 break_on_loss,
-            } => {
-                let broken = if *break_on_loss { "does" } else { "does not" };
-                write!(
-                    f,
-                    "{path}: the members of this barrier have agreed that there are {members} of them, and that a loss {broken} break \
-                     a generation; do as they do, or choose another path"
-                )
-            }
+            } => write!(
+                f,
+                "{path}: failed to join the barrier: it already exists with different settings \
+                 (members = {members}, break_on_loss = {break_on_loss}); use the same settings, or \
+                 choose another path"
+            ),
             ErrorKind::TransactionExists => write!(
                 f,
-                "{path}: there is a transaction with this id, which is not finished; resume() it, or take another id"
+                "{path}: an unfinished transaction with this id already exists; resume() it, or \
+                 use another id"
             ),
             ErrorKind::TransactionNotFound => write!(
                 f,
-                "{path}: the transaction is not there any more: it was finished, or somebody has deleted its node"
+                "{path}: the transaction no longer exists: it has finished, or its node was deleted"
             ),
             ErrorKind::ConflictingVote => write!(
                 f,
-                "{path}: another process has said yes for this participant before, and that counts; let one process at a time take part"
+                "{path}: conflicting vote: another process already voted yes for this participant, \
+                 and that vote stands; run only one process per participant at a time"
             ),
             ErrorKind::NotCoordinator => write!(
                 f,
-                "{path}: another process coordinates transactions here by now, and nothing was begun; let one at a time do so, with a new \
-                 TransactionCoordinator"
+                "{path}: transaction not started: another process has taken over as coordinator; \
+                 run only one coordinator at a time, and create a new TransactionCoordinator to \
+                 take over again"
             ),
             ErrorKind::InvalidTransaction => write!(
                 f,
-                "{path}: the node holds no transaction that this version can read; use the version that has written it, or another path"
+                "{path}: the node is not a transaction record that this version can read; use the \
+                 version that wrote it, or choose another path"
             ),
             ErrorKind::UpgradeWouldDeadlock => write!(
                 f,
-                "{path}: the owner holds this lock for reading, and would wait for itself; release that first"
+                "{path}: acquiring the write lock would deadlock because this owner holds the read \
+                 lock; release the read lock first"
             ),
             ErrorKind::NodeKindConflict { ephemeral } => {
                 let kind = if *ephemeral {
@@ -416,7 +479,8 @@ impl fmt::Display for Error {
                 };
                 write!(
                     f,
-                    "{path}: {kind} node of somebody else is in the way; delete it, or choose another path"
+                    "{path}: {kind} node that does not belong to this recipe is in the way; delete \
+                     it, or choose another path"
                 )
             }
             ErrorKind::RecipeConflict { node } => {
@@ -425,69 +489,76 @@ impl fmt::Display for Error {
                     kind.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
                 write!(
                     f,
-                    "{path}: not granted, because the path is used by {other}, {node}, which this recipe does not exclude; give each of the \
-                     two a path of its own"
+                    "{path}: not acquired: the path is in use by {other} (node {node}), which this \
+                     recipe does not exclude; use a separate path for each recipe"
                 )?;
                 if kind == Some(RecipeKind::KazooLock) {
                     f.write_str(
-                        ", or build an InterProcessMutex with lock_name(\"__lock__\") and respect(\"__rlock__\"), which waits for kazoo's",
+                        ", or share the lock with kazoo by building an InterProcessMutex with \
+                         lock_name(\"__lock__\") and extra_lock_name(\"__rlock__\")",
                     )?;
                 }
                 Ok(())
             }
             ErrorKind::NotLeader => write!(
                 f,
-                "{path}: the leadership can only be handed over by who has it, and this is not the leader; ask the leader's process"
+                "{path}: cannot hand over leadership: this participant is not the leader; hand \
+                 over from the leader's process"
             ),
             ErrorKind::ParticipantNotFound { id } => write!(
                 f,
-                "{path}: nobody who waits to lead has the id {id:?}; see participants()"
+                "{path}: no waiting candidate has the id {id:?}; see participants()"
             ),
             ErrorKind::NotMovable { node } => write!(
                 f,
-                "{path}: {node} waits ahead of the one who is to lead next, and is of Java Curator, a mutex or an older version, which may \
-                 not queue again if it is moved to the end; end that one first, or name it"
+                "{path}: cannot move {node} behind the chosen successor: it belongs to Java \
+                 Curator, a mutex or an older version, and might not rejoin the queue; stop that \
+                 participant first, or make it the successor"
             ),
             ErrorKind::Interrupted => write!(
                 f,
-                "{path}: the leadership was interrupted, and its work dropped; run() takes part again"
+                "{path}: leadership was interrupted and the job was canceled; call run() to rejoin \
+                 the election"
             ),
             ErrorKind::NotRevocable => write!(
                 f,
-                "{path}: a leader latch cannot be asked to let go; close it, or delete this node to end its term"
+                "{path}: a leader latch cannot be revoked; close the latch, or delete this node to \
+                 end its term"
             ),
             ErrorKind::WriteLockNotHeld => write!(
                 f,
-                "{path}: the guard is not one of this lock's write_lock()"
+                "{path}: the guard was not acquired from this lock's write_lock()"
             ),
             ErrorKind::BadPath(error) => write!(f, "{error}"),
             ErrorKind::BadName(name) => write!(
                 f,
-                "{path}: {name:?} is no name for its nodes, which could not be told from others; a name has a letter and no slash"
+                "{path}: invalid node name {name:?}: a name must not be empty or contain a slash, \
+                 and a lock name must not be all dashes"
             ),
             ErrorKind::TooManyItems { items, limit } => write!(
                 f,
-                "{path}: {items} items are too many to be put at once; there may be {limit} in the queue"
+                "{path}: cannot put {items} items at once: the queue's capacity is {limit}"
             ),
             ErrorKind::InvalidItem { node, reason } => write!(
                 f,
-                "{path}: {node} is no item of a queue: {reason}; it was set aside, where its bytes can be looked at"
+                "{path}: invalid queue item {node}: {reason}; it was moved to the dead-letter path \
+                 for inspection"
             ),
             ErrorKind::TakeOutcomeUnknown { data } => write!(
                 f,
-                "{path}: the session ended while this item of {} bytes was being taken, and nobody else may have it; work on it, or look \
-                 whether it is in the queue still",
+                "{path}: the session ended while taking an item ({} bytes), so this may be the \
+                 only copy; process it, or check whether it is still in the queue",
                 data.len()
             ),
             ErrorKind::TooLarge { bytes, limit } => write!(
                 f,
-                "{path}: {bytes} bytes are too many for its nodes; there may be {limit}"
+                "{path}: data too large: {bytes} bytes exceeds the limit of {limit}"
             ),
         }
     }
 }
 
-/// Without a source: the text says all that the client's error does.
+/// `source` returns `None`, because the message already includes the underlying client error.
 impl std::error::Error for Error {}
 
 #[cfg(test)]
@@ -502,52 +573,55 @@ mod tests {
 
     #[test]
     fn display_includes_cause_and_hint() {
-        let lost = "what was held at /locks/a is lost";
+        let lost = "lost ownership of /locks/a";
         for (kind, expected) in [
             (
                 ErrorKind::Lost(LossReason::SessionEnded),
-                format!("{lost}: the session ended; to go on, acquire it again"),
+                format!("{lost}: the session ended; acquire it again to continue"),
             ),
             (
                 ErrorKind::Lost(LossReason::ClientClosed),
-                format!(
-                    "{lost}: the client was closed; to go on, acquire it again with another client"
-                ),
+                format!("{lost}: the client was closed; acquire it again with a new client"),
             ),
             (
                 ErrorKind::Suspended,
-                "what is held at /locks/a is in doubt: the connection is lost; wait until that is settled".to_owned(),
+                "ownership of /locks/a is in doubt: the connection was lost; wait until the \
+                 session recovers or expires"
+                    .to_owned(),
             ),
             (
                 ErrorKind::MayHaveExpired,
-                "/locks/a may be lost: no quorum confirmed the session before its safety deadline; \
-                 wait until that is settled, or acquire it again"
+                "ownership of /locks/a may be lost: no quorum confirmed the session before its \
+                 safety deadline; wait until the session recovers or expires, or acquire it again"
                     .to_owned(),
             ),
             (
                 ErrorKind::Closed,
-                "/locks/a: the client is closed; use another one".to_owned(),
+                "/locks/a: the client is closed; use a new client".to_owned(),
             ),
             (
                 ErrorKind::BadPath(ZPath::new("locks").unwrap_err()),
                 "path \"locks\" does not start with '/' (byte 0)".to_owned(),
             ),
             (
-                ErrorKind::ParticipantNotFound { id: "web-5".to_owned() },
-                "/locks/a: nobody who waits to lead has the id \"web-5\"; see participants()".to_owned(),
+                ErrorKind::ParticipantNotFound {
+                    id: "web-5".to_owned(),
+                },
+                "/locks/a: no waiting candidate has the id \"web-5\"; see participants()"
+                    .to_owned(),
             ),
             (
                 ErrorKind::TooLarge { bytes: 7, limit: 5 },
-                "/locks/a: 7 bytes are too many for its nodes; there may be 5".to_owned(),
+                "/locks/a: data too large: 7 bytes exceeds the limit of 5".to_owned(),
             ),
         ] {
             assert_eq!(text(kind), expected);
         }
-        let item =
-            Error::lost("/jobs/queue-1", LossReason::NodeDeleted).with_hint("it comes again");
+        let item = Error::lost("/jobs/queue-1", LossReason::NodeDeleted)
+            .with_hint("it will be redelivered");
         assert_eq!(
             item.to_string(),
-            "what was held at /jobs/queue-1 is lost: its node was deleted; it comes again"
+            "lost ownership of /jobs/queue-1: its node was deleted; it will be redelivered"
         );
     }
 

@@ -1,7 +1,8 @@
-//! The guard: whoever has it holds what a recipe has acquired.
+//! Guards for acquired locks, leases and leadership.
 //!
-//! The guards of one acquisition share what was acquired, which may be several nodes (leases, the members of a multi-lock). The last
-//! of them releases it. A [`GuardWatcher`] knows what a guard knows and does not keep the hold. This file does not know how anything is
+//! All guards from one acquisition share its nodes, of which there may be several (semaphore
+//! leases, or the locks of a multi-lock). The last guard releases them. A [`GuardWatcher`] observes
+//! the same state without keeping the lock held. This module is independent of how the nodes were
 //! acquired.
 
 use std::fmt;
@@ -21,13 +22,15 @@ use crate::kit::stop::StopWhen;
 use crate::kit::stream::{Unfold, stream};
 use crate::revocation::Revocations;
 
-/// A number that grows with every grant. From [`Guard::fencing_token`].
+/// A number that increases each time a lock is granted, returned by [`Guard::fencing_token`].
 ///
-/// Give it to the resource that is protected, and let that refuse a smaller one than it has seen: then a holder that was paused
-/// beyond its session cannot do harm when it wakes. It is the zxid that created the holder's node.
+/// Send the token with every request to the protected resource, and have the resource reject any
+/// token lower than the highest it has seen. A holder that was paused past its session expiry then
+/// cannot do damage when it resumes.
 ///
-/// Tokens therefore restart when an ensemble is wiped, and go back when it is restored from a
-/// backup. Stop all holders and reset the resource's largest token as part of such a restore.
+/// The token is the zxid that created the holder's node. Tokens therefore restart when an ensemble
+/// is wiped, and go backward when it is restored from a backup. As part of such a restore, stop all
+/// holders and reset the resource's highest token.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -51,9 +54,9 @@ impl FencingToken {
         Self(czxid)
     }
 
-    /// The number.
+    /// Returns the token as an integer.
     pub fn get(self) -> u64 {
-        // Zxids are never negative: their upper half is an epoch that starts at 0.
+        // Zxids are never negative: the upper 32 bits are an epoch that starts at 0.
         self.0.0.cast_unsigned()
     }
 }
@@ -64,7 +67,7 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// Something that is held: a lock, a side of one, leases.
+/// An RAII guard for an acquired lock, set of leases or term of leadership.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -77,48 +80,55 @@ impl fmt::Display for FencingToken {
 /// let guard = mutex.acquire().await?;
 /// assert!(guard.is_held());
 ///
-/// // The server ends the session, as it does after the session timeout without a connection.
+/// // Expire the session, as the server would after a long disconnection.
 /// server.expire_session(client.session_id());
 /// guard.lost().await;
 /// assert!(guard.release().await.is_err_and(|error| error.is_lost()));
 /// # Ok(()) }
 /// ```
 ///
-/// # Letting go
+/// # Releasing
 ///
-/// * [`release`](Self::release) deletes the holder's node and reports what came of it.
-/// * Dropping the guard hands the node to a background worker, which deletes it, through lost connections too. Nothing
-///   blocks; others may have to wait a moment longer.
-/// * When the process dies, the server deletes the node once the session expires.
+/// * [`release`](Self::release) deletes the holder's node and reports the result.
+/// * Dropping the guard passes the node to a background worker, which deletes it and retries after
+///   a connection loss. Dropping never blocks, but waiters may get the lock slightly later.
+/// * If the process crashes, the server deletes the node when the session expires.
 ///
-/// With [`reenter`](Self::reenter) there may be several guards of one acquisition; the last one lets go.
+/// If [`reenter`](Self::reenter) has created additional guards, the last one releases the lock.
 ///
-/// # Holding is not knowing
+/// # Detecting a lost lock
 ///
-/// A session can end while your code runs, and then another process holds. What tells you:
+/// Owning a guard does not prove that you still hold the lock. The session can expire while your
+/// code runs, and another process can then acquire the lock. Use these methods to protect your
+/// work:
 ///
-/// * [`state`](Self::state): `GuardInner`, `Suspended` (the connection is lost: in doubt) or `Lost` (over, for good);
-/// * [`run`](Self::run), which ends your work before another can hold;
-/// * [`safe_for`](Self::safe_for), which work that blocks its thread asks before each step;
-/// * [`lost`](Self::lost), a future that resolves when the loss is certain: later, when others may have been at work;
-/// * [`fencing_token`](Self::fencing_token) for the resource itself, the only protection against a paused process; inside
-///   ZooKeeper, [`fenced_multi`](Self::fenced_multi).
+/// * [`state`](Self::state) returns `Held`, `Suspended` (disconnected, so ownership is in doubt) or
+///   `Lost` (final).
+/// * [`run`](Self::run) cancels your work before another client can acquire the lock.
+/// * [`safe_for`](Self::safe_for) returns the remaining safe time. Blocking code should check it
+///   before each step.
+/// * [`lost`](Self::lost) completes once the loss is certain. By then, another client may already
+///   have acquired the lock.
+/// * [`fencing_token`](Self::fencing_token) lets the resource reject a former holder, which is the
+///   only protection against a paused process. For writes to ZooKeeper, use
+///   [`fenced_multi`](Self::fenced_multi).
 ///
-/// A task that does not own the guard asks a [`watcher`](Self::watcher).
+/// Tasks that do not own the guard can use a [`watcher`](Self::watcher).
 ///
 /// # Panics
 ///
-/// Whatever asks a server ([`release`](Self::release), [`verify`](Self::verify), [`wait_resolved`](Self::wait_resolved)) pauses after a lost
-/// connection before it asks again: outside of a tokio runtime with a timer that panics. To drop a guard needs none.
+/// Methods that contact the server ([`release`](Self::release), [`verify`](Self::verify) and
+/// [`wait_resolved`](Self::wait_resolved)) sleep before retrying after a connection loss, which
+/// panics outside a tokio runtime with timers enabled. Dropping a guard does not require a runtime.
 #[derive(Debug)]
-#[must_use = "a guard that is dropped lets go"]
+#[must_use = "dropping the guard releases the lock immediately"]
 #[doc(alias = "MutexGuard")]
 #[doc(alias = "Lease")]
 pub struct Guard {
     inner: Arc<GuardInner>,
 }
 
-/// What the guards of one acquisition share. Dropping it lets go.
+/// State shared by all guards from one acquisition. Dropping it releases the holds.
 #[derive(Debug)]
 pub(crate) struct GuardInner {
     holds: Vec<Hold>,
@@ -150,12 +160,12 @@ impl Guard {
         Self { inner }
     }
 
-    /// `path` is the recipe's; there must be at least one hold.
+    /// Creates a guard for the recipe at `path`. `holds` must not be empty.
     pub(crate) fn from_holds(path: impl AsRef<str>, holds: Vec<Hold>) -> Self {
         Self::new(Arc::new(GuardInner::new(path.as_ref(), holds)))
     }
 
-    /// Both as one, under a new path. They must have been acquired just now: nobody shares them.
+    /// Combines two guards into one under `path`. Both must be newly acquired and not yet shared.
     pub(crate) fn merge(self, next: Self, path: &str) -> Self {
         let holds = [self, next].map(|guard| Arc::into_inner(guard.inner));
         let holds = holds.into_iter().flatten().flat_map(|inner| inner.holds);
@@ -166,7 +176,10 @@ impl Guard {
         &self.inner.holds
     }
 
-    /// Ends the work under all guards of this acquisition, because somebody else is to have it next. The last guard lets go, as always.
+    /// Cancels the work running under any guard from this acquisition, in preparation for a
+    /// handover.
+    ///
+    /// The nodes are still released by the last guard, as usual.
     pub(crate) fn hand_over(&self) {
         self.holds().iter().for_each(Hold::hand_over);
     }
@@ -179,61 +192,72 @@ impl Guard {
         &self.inner.watcher.hold_set
     }
 
-    /// Another guard of the same acquisition, without a request: it is let go when the last one is.
+    /// Reenters the lock, returning another guard for the same acquisition.
     ///
-    /// What was lost gives guards that are lost.
+    /// This sends no request. The lock is released when the last guard is released or dropped. If
+    /// the lock has been lost, the new guard is lost too.
     pub fn reenter(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
         }
     }
 
-    /// What is known of this, without a part in it: for tasks that do not own the guard. Clones are cheap.
+    /// Returns a handle that observes this guard's state without keeping the lock held.
+    ///
+    /// The handle is cheap to clone and can be passed to tasks that do not own the guard.
     pub fn watcher(&self) -> GuardWatcher {
         self.inner.watcher.clone()
     }
 
-    /// The holder's node; of several the last that was made.
+    /// Returns the path of the holder's node, or of the last one created if there are several.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.watcher.last_hold().path.as_path()
     }
 
-    /// The session that holds.
+    /// Returns the id of the session that acquired the lock.
     pub fn session_id(&self) -> SessionId {
         self.inner.watcher.session_id()
     }
 
-    /// A number greater than that of every earlier holder, where there is one at a time.
+    /// Returns the fencing token for this acquisition.
+    ///
+    /// For an exclusive lock, the token is greater than any earlier holder's token.
     pub fn fencing_token(&self) -> FencingToken {
         self.inner.watcher.fencing_token()
     }
 
-    /// The token of each node that this guard holds, in the order in which they were acquired. For the guard of an
-    /// [`InterProcessMultiLock`](crate::InterProcessMultiLock) that is one token for each lock: a resource that one of the locks protects must
-    /// get the token of that lock, since those of the others grow by themselves.
+    /// Returns the fencing token of each node that this guard holds, in acquisition order.
+    ///
+    /// An [`InterProcessMultiLock`](crate::InterProcessMultiLock) guard has one token per lock. The
+    /// tokens of different locks increase independently, so give each resource the token of the
+    /// lock that protects it.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         let holds = self.holds().iter();
         holds.map(|hold| FencingToken(hold.token())).collect()
     }
 
-    /// Whether this is held, as far as this client knows at this moment.
+    /// Returns the current state of the lock, as far as this client knows.
     pub fn state(&self) -> HoldState {
         self.inner.state()
     }
 
-    /// Whether the state is `GuardInner`: neither in doubt nor lost.
+    /// Returns `true` if the state is [`Held`](HoldState::Held), rather than suspended or lost.
     #[doc(alias = "isAcquiredInThisProcess")]
     #[doc(alias = "isOwnedByCurrentThread")]
     pub fn is_held(&self) -> bool {
         self.state() == HoldState::Held
     }
 
-    /// For how much longer nobody else can hold this, even if no server answers any more; zero once another client may hold it, and
-    /// once it is lost. Quorum heartbeats keep it above a third of the session timeout, so check it
-    /// again before each step of the work.
+    /// Returns how much longer no other client can take over the lock, even if every server stops
+    /// responding.
     ///
-    /// It makes no request and never waits: it can be asked on any thread. This is how work that blocks its thread, which
-    /// [`run`](Self::run) cannot stop, learns that it has to stop. `is_held` is stricter, since it is false at every lost connection.
+    /// The result is zero once the lock is lost or another client may hold it. Quorum heartbeats
+    /// keep it above a third of the session timeout, so check it again before each step of the
+    /// work.
+    ///
+    /// This method sends no request, never blocks, and can be called from any thread. Use it to
+    /// stop blocking work, which [`run`](Self::run) cannot cancel. `is_held` is stricter: it
+    /// returns `false` after any connection loss.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -248,7 +272,7 @@ impl Guard {
     /// let watcher = guard.watcher();
     /// let written = tokio::task::spawn_blocking(move || {
     ///     for page in 0..100 {
-    ///         // A page takes less than a second.
+    ///         // Writing a page takes less than a second.
     ///         if watcher.safe_for() < Duration::from_secs(1) {
     ///             return page;
     ///         }
@@ -262,35 +286,41 @@ impl Guard {
     /// # Ok(()) }
     /// ```
     ///
-    /// The session of this guard counts, not a later one of the same client. The limits are those of [`run`](Self::run).
+    /// The result refers to the session that acquired this guard, even if the client has since
+    /// opened a new one. The caveats of [`run`](Self::run) apply.
     pub fn safe_for(&self) -> Duration {
         self.inner.watcher.safe_for()
     }
 
-    /// Follows the state, for a `select!` on more than the loss: a stream that yields the present one first.
+    /// Returns a stream that yields the current state, followed by each change.
+    ///
+    /// Use it in a `select!` that needs to react to suspension and recovery as well as loss.
     pub fn state_changes(&self) -> HoldStateChanges {
         self.inner.watcher.state_changes()
     }
 
-    /// Fails unless this is held, without a request.
+    /// Checks that the lock is held, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`Lost`](ErrorKind::Lost), or [`Suspended`](ErrorKind::Suspended) while in doubt.
+    /// [`Lost`](ErrorKind::Lost) if the lock is lost, or [`Suspended`](ErrorKind::Suspended) while
+    /// ownership is in doubt.
     pub fn check_held(&self) -> Result<(), Error> {
         self.state_to_result(self.state())
     }
 
-    /// Waits until there is no doubt: this is held, or lost. For ever, if somebody changes the node's access list so that
-    /// this session may not read it any more; [`verify`](Self::verify) says so.
+    /// Waits until the lock is known to be either held or lost.
+    ///
+    /// This waits forever if the node's ACL is changed so that this session can no longer read it.
+    /// [`verify`](Self::verify) returns an error in that case.
     ///
     /// # Errors
     ///
-    /// [`Lost`](ErrorKind::Lost).
+    /// [`Lost`](ErrorKind::Lost) if the lock is lost.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn wait_resolved(&self) -> Result<(), Error> {
         let resolved = || {
             self.hold_set()
@@ -300,25 +330,32 @@ impl Guard {
             tokio::select! {
                 biased;
                 state = resolved() => return self.state_to_result(state),
-                // A doubt that is mere silence changes no state, and ends with an answer, for which somebody must ask.
+                // A suspension caused by a silent server triggers no state change event. Only a
+                // reply clears it, so send a request.
                 verified = self.verify_all() => if let Err(error) = verified {
-                    tracing::debug!(%error, "nothing more can be asked");
+                    tracing::debug!(
+                        path = self.recipe_path(),
+                        %error,
+                        "failed to verify lock ownership; waiting for a state change"
+                    );
                     return self.state_to_result(resolved().await);
                 }
             }
         }
     }
 
-    /// Asks the server: reads the holder's node and checks that it is there and belongs to this session. Waits for a
-    /// connection while there is none.
+    /// Checks with the server that the holder's node exists and belongs to this session.
+    ///
+    /// If the client is disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// [`Lost`](ErrorKind::Lost); [`Request`](ErrorKind::Request) if the server refuses to let us read our node.
+    /// [`Lost`](ErrorKind::Lost) if the lock is lost, or [`Request`](ErrorKind::Request) if the
+    /// server rejects the read.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn verify(&self) -> Result<(), Error> {
         let state = self.verify_all().await?;
         self.state_to_result(state)
@@ -334,7 +371,6 @@ impl Guard {
         Ok(state)
     }
 
-    /// The recipe's path.
     fn recipe_path(&self) -> &str {
         &self.inner.watcher.path
     }
@@ -347,17 +383,21 @@ impl Guard {
             HoldState::Lost(loss) => {
                 Err(self.inner.watcher.add_loss_detail(Error::lost(path, loss)))
             }
-            // A guard exists, so nobody released; the only way here is a release that was refused by the server.
+            // This guard still exists, so `Released` can only mean that the server rejected a
+            // release.
             HoldState::Released => Err(Error::lost(path, LossReason::NodeDeleted)),
         }
     }
 
-    /// Waits until the loss is certain. Never resolves if this is not lost. Work that must not go on beside that of the
-    /// next holder has to end before: see [`run`](Self::run).
+    /// Waits until the lock is known to be lost, and returns the reason.
+    ///
+    /// This never completes unless the lock is lost. By the time it completes, another client may
+    /// already hold the lock, so use [`run`](Self::run) for work that must not overlap with the
+    /// next holder's.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn lost(&self) -> LossReason {
         let loss = |state| match state {
             HoldState::Lost(loss) => Some(loss),
@@ -366,12 +406,14 @@ impl Guard {
         self.hold_set().wait_for_state(loss).await
     }
 
-    /// Runs `work` for as long as nobody else can hold this; then drops it, at the await point where it is, and says why. A request
-    /// of the client can be given as it is.
+    /// Runs `work`, canceling it before another client can acquire the lock.
     ///
-    /// A lost connection alone interrupts nothing. The work stops at the session's
-    /// [safety deadline](Client::safe_for), the earliest moment at which the ensemble could expire
-    /// it. [`run_until`](Self::run_until) stops it earlier or later.
+    /// On cancellation, `work` is dropped at its current await point and the error gives the
+    /// reason. `work` can be any [`IntoFuture`], including a client request.
+    ///
+    /// A connection loss alone does not interrupt the work. It is canceled at the session's [safety
+    /// deadline](Client::safe_for), the earliest time at which the ensemble could expire the
+    /// session. Use [`run_until`](Self::run_until) to cancel earlier or later.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -387,13 +429,17 @@ impl Guard {
     /// # Ok(()) }
     /// ```
     ///
-    /// Work stops where it awaits, and nowhere else: what blocks its thread blocks that, too. What came of work that passed the
-    /// moment in this way is dropped, and the error returned, for somebody else may have worked meanwhile. What the work has
-    /// spawned is not stopped at all, neither tasks nor `spawn_blocking`: abort it from a value that is dropped with the work
-    /// (a `JoinSet`, say), or have it ask [`safe_for`](Self::safe_for) of a [`watcher`](Self::watcher) before each step.
+    /// Work can only be canceled at an await point. If it blocks its thread past the deadline, its
+    /// output is discarded and an error is returned, because another client may have held the lock
+    /// in the meantime.
     ///
-    /// The deadline holds through any partition, under [some assumptions](Client::safe_for).
-    /// What must never happen twice also needs the [token](Self::fencing_token).
+    /// Tasks that the work spawns, including `spawn_blocking` tasks, are not canceled. Abort them
+    /// from a value that is dropped with the work, such as a `JoinSet`, or give them a
+    /// [`watcher`](Self::watcher) and check [`safe_for`](Self::safe_for) before each step.
+    ///
+    /// The deadline is valid under any network partition, given [certain
+    /// assumptions](Client::safe_for). Operations that must never happen twice also need a [fencing
+    /// token](Self::fencing_token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -403,7 +449,7 @@ impl Guard {
     /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
     /// # client.create("/config", "on").await?;
     /// # let guard = mutex.acquire().await?;
-    /// // The outer error is that of the lock, the inner one that of the request.
+    /// // The outer error comes from the lock, the inner error from the request.
     /// let config = guard.run(client.get_data("/config")).await??;
     /// assert_eq!(&config.data[..], b"on");
     /// # Ok(()) }
@@ -411,25 +457,28 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// Whatever the work had begun elsewhere may have happened.
+    /// Any operation that the work had already started may still have taken effect.
     ///
-    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired): somebody else may hold from now on; whether that is so is not known yet.
-    ///   [`wait_resolved`](Self::wait_resolved) waits until it is, and then the work can be taken up again under this guard. Or drop the guard
-    ///   and acquire again.
-    /// * [`Lost`](ErrorKind::Lost): this is not held any more. Acquire it again.
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the safety deadline passed, so another
+    ///   client may now hold the lock. Call [`wait_resolved`](Self::wait_resolved) and, if it
+    ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
+    ///   lock again.
+    /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with timers enabled.
     ///
     /// # Cancellation
     ///
-    /// As the work's own.
+    /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         self.run_until(StopWhen::default(), work).await
     }
 
-    /// As [`run`](Self::run), with another moment at which the work ends: at the first doubt, or only when the loss is certain.
+    /// Runs `work` like [`run`](Self::run), but cancels it at the point selected by `when`.
+    ///
+    /// The work can be canceled as early as the first suspension, or as late as a confirmed loss.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -440,22 +489,23 @@ impl Guard {
     /// use zk_recipes::StopWhen;
     ///
     /// let guard = mutex.acquire().await?;
-    /// // Each write carries the token, and the store refuses smaller ones: the work may go on until the lock is known to be lost.
+    /// // The store rejects stale tokens, so the work can continue until the loss is certain.
     /// guard.run_until(StopWhen::Lost, async { /* write, with the token */ }).await?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run); [`Suspended`](ErrorKind::Suspended) at the first doubt.
+    /// Same as [`run`](Self::run). With [`StopWhen::Suspended`], this also returns
+    /// [`Suspended`](ErrorKind::Suspended) as soon as ownership is in doubt.
     ///
     /// # Panics
     ///
-    /// As [`run`](Self::run).
+    /// Panics if called outside a tokio runtime with timers enabled.
     ///
     /// # Cancellation
     ///
-    /// As the work's own.
+    /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run_until<F: IntoFuture>(
         &self,
         when: StopWhen,
@@ -464,47 +514,60 @@ impl Guard {
         self.inner.watcher.run_until(when, work.into_future()).await
     }
 
-    /// A transaction that the server refuses unless the holder's node is still there: for writes to ZooKeeper itself, safe even
-    /// if this process was paused since. `NO_NODE` at one of its first operations (there is one for each node held) means that
-    /// this is lost.
+    /// Starts a multi that commits only if the holder's node still exists.
     ///
-    /// It is sent only in the holder's session. After that session has ended, it fails with
+    /// This makes writes to ZooKeeper safe even if the process has been paused. The multi begins
+    /// with one check per held node, and `NoNode` from any of these checks means that the lock is
+    /// lost.
+    ///
+    /// The multi is sent only in the holder's session. Once that session has ended, it fails with
     /// [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
     pub fn fenced_multi(&self) -> Multi<'_> {
         self.inner.watcher.fenced_multi()
     }
 
-    /// Requests by others to let go; see [`Revoker`](crate::Revoker). Each call gives a stream of its own, which starts with
-    /// the request that stands, if one does.
+    /// Returns a stream of requests from other clients to release the lock.
+    ///
+    /// Each call returns an independent stream, which starts with the pending request if there is
+    /// one. See [`Revoker`](crate::Revoker).
     #[doc(alias = "makeRevocable")]
     pub fn revocations(&self) -> Revocations {
         let hold = self.inner.watcher.last_hold();
         Revocations::new(hold.data.clone(), hold.state.clone())
     }
 
-    /// The client whose session holds.
+    /// Returns the client that acquired the lock.
     pub fn client(&self) -> &Client {
         &self.inner.watcher.last_hold().client
     }
 
-    /// Lets go and waits until that is certain: the holder's node is deleted, however many connections it takes. It ends with the
-    /// session at the latest, whether or not a server answers by then. With other guards of the same acquisition left, nothing
-    /// happens yet. Several nodes are let go in the reverse of the order in which they were acquired.
+    /// Releases the lock and waits for the server to confirm the release.
+    ///
+    /// The delete is retried across connection losses. At the latest, the call returns when the
+    /// session ends, even if no server is reachable. Multiple nodes are released in reverse
+    /// acquisition order.
+    ///
+    /// If other guards from the same acquisition remain, this returns immediately and the lock
+    /// stays held.
     ///
     /// # Errors
     ///
-    /// Of several the first one; the others are let go all the same.
+    /// If several nodes fail to release, the first error is returned. The remaining nodes are still
+    /// released.
     ///
-    /// * [`Lost`](ErrorKind::Lost): the session ended before a server confirmed it, or this had been lost before. Nothing is left
-    ///   to be done: the node goes with its session, and the background worker sees to it should the client be back first. But
-    ///   somebody else may have held before this was let go.
-    /// * [`Request`](ErrorKind::Request): the server refuses to delete the node, which then blocks others until the session ends.
+    /// * [`Lost`](ErrorKind::Lost) if the lock was already lost, or the session ended before a
+    ///   server confirmed the delete. Another client may have held the lock before this call. No
+    ///   cleanup is needed: the node is deleted when its session expires, or by the background
+    ///   worker if the client reconnects first.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The node then blocks
+    ///   other contenders until the session ends.
     ///
     /// # Cancellation
     ///
-    /// Safe: the background worker goes on.
+    /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub async fn release(self) -> Result<(), Error> {
-        // Of several that are released at the same time exactly one is the last.
+        // If several guards are released concurrently, `into_inner` succeeds for exactly one of
+        // them.
         let Some(inner) = Arc::into_inner(self.inner) else {
             return Ok(());
         };
@@ -512,7 +575,8 @@ impl Guard {
         let mut released = Ok(());
         for hold in inner.holds.iter().rev() {
             let result = match hold.watcher().state() {
-                // Until this moment the node kept the next leader waiting for the end of the work.
+                // A handover is not an error: its node has blocked the successor until now and must
+                // still be deleted.
                 HoldState::Lost(loss) if loss != LossReason::HandedOver => {
                     Err(Error::lost(path, loss))
                 }
@@ -527,10 +591,12 @@ impl Guard {
     }
 }
 
-/// What is known of something that is held, without a part in it: it is let go when its [guards](Guard) are, whoever watches. From
-/// [`Guard::watcher`]. Clones are cheap.
+/// A handle that observes a [`Guard`] without keeping the lock held.
 ///
-/// It is a handle of its client, which ends with the last of them.
+/// Created by [`Guard::watcher`] and cheap to clone. The lock is released with its last guard, even
+/// if watchers remain.
+///
+/// A watcher counts as a handle to the client, which stays open until its last handle is dropped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -542,7 +608,7 @@ impl Guard {
 /// let watcher = guard.watcher();
 /// let helper = tokio::spawn(async move {
 ///     while watcher.is_held() {
-///         // one step
+///         // Do one step of the work.
 ///         tokio::task::yield_now().await;
 ///     }
 ///     watcher.state()
@@ -553,18 +619,18 @@ impl Guard {
 /// ```
 #[derive(Clone, Debug)]
 pub struct GuardWatcher {
-    /// The recipe's, or several.
+    /// The recipe's path, or all paths of a multi-lock.
     path: Arc<str>,
     hold_set: HoldSet,
     fence: Arc<Fence>,
 }
 
-/// The conditions of a fenced multi.
+/// The preconditions of a fenced multi.
 #[derive(Debug)]
 struct Fence {
-    /// Bound to the holder's session.
+    /// A client bound to the holder's session.
     client: Client,
-    /// Nodes that must exist, with their versions.
+    /// The nodes that must exist, and their expected versions.
     checks: Vec<(ZPathBuf, i32)>,
 }
 
@@ -576,8 +642,9 @@ impl Fence {
 }
 
 impl GuardWatcher {
-    /// Watches a node that has no [`Guard`]. A fenced multi checks the nodes and versions in
-    /// `checks`.
+    /// Creates a watcher for a hold that has no [`Guard`].
+    ///
+    /// Fenced multis verify the nodes and versions in `checks`.
     pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
         Self {
             path: hold.path.as_str().into(),
@@ -586,34 +653,38 @@ impl GuardWatcher {
         }
     }
 
-    /// The last that was acquired: its transaction is the newest.
+    /// Returns the most recently acquired hold, which has the highest zxid.
     fn last_hold(&self) -> &HoldWatcher {
         let holds = self.hold_set.holds();
         holds.last().expect("a guard holds at least one node")
     }
 
-    /// With what the client says of the session, where that is why this is lost.
+    /// Attaches the client's explanation to `error` if the session caused the loss.
     fn add_loss_detail(&self, error: Error) -> Error {
         let hold = self.last_hold();
         error.with_loss_detail(&hold.client, hold.session)
     }
 
-    /// As [`Guard::state`]; `Released` once the last guard is gone.
+    /// Returns the current state of the lock, like [`Guard::state`].
+    ///
+    /// The state becomes `Released` once the last guard is gone.
     pub fn state(&self) -> HoldState {
         self.hold_set.state()
     }
 
-    /// As [`Guard::is_held`].
+    /// Returns `true` if the lock is held. See [`Guard::is_held`].
     pub fn is_held(&self) -> bool {
         self.state() == HoldState::Held
     }
 
-    /// As [`Guard::safe_for`]; zero once the last guard is gone.
+    /// Returns how much longer no other client can take over the lock, like [`Guard::safe_for`].
+    ///
+    /// The result is zero once the last guard is gone.
     pub fn safe_for(&self) -> Duration {
         self.hold_set.safe_for()
     }
 
-    /// As [`Guard::state_changes`].
+    /// Returns a stream of the lock's states. See [`Guard::state_changes`].
     pub fn state_changes(&self) -> HoldStateChanges {
         let source = (self.hold_set.clone(), None);
         HoldStateChanges {
@@ -621,7 +692,9 @@ impl GuardWatcher {
         }
     }
 
-    /// As [`Guard::run`]. Not for users: nothing keeps the guard from being released while the work runs.
+    /// Runs `work` like [`Guard::run`].
+    ///
+    /// Not public, because nothing prevents the guard from being released while the work runs.
     pub(crate) async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         self.run_until(StopWhen::default(), work).await
     }
@@ -631,41 +704,43 @@ impl GuardWatcher {
         result.map_err(|stop| self.add_loss_detail(Error::from_stop(&self.path, stop)))
     }
 
-    /// Waits until the state is another one than `from`, and returns it.
+    /// Waits until the state differs from `from`, and returns the new state.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn changed(&self, from: HoldState) -> HoldState {
         self.hold_set.next_state(Some(from)).await
     }
 
-    /// Waits for the end: [`Released`](HoldState::Released) or [`Lost`](HoldState::Lost).
+    /// Waits until the state is [`Released`](HoldState::Released) or [`Lost`](HoldState::Lost), and
+    /// returns it.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn ended(&self) -> HoldState {
         let final_state = |state: HoldState| state.is_final().then_some(state);
         self.hold_set.wait_for_state(final_state).await
     }
 
-    /// As [`Guard::path`].
+    /// Returns the path of the holder's node. See [`Guard::path`].
     pub fn path(&self) -> ZPath<'_> {
         self.last_hold().path.as_path()
     }
 
-    /// As [`Guard::session_id`].
+    /// Returns the id of the session that acquired the lock.
     pub fn session_id(&self) -> SessionId {
         self.last_hold().session
     }
 
-    /// As [`Guard::fencing_token`].
+    /// Returns the fencing token for this acquisition. See [`Guard::fencing_token`].
     pub fn fencing_token(&self) -> FencingToken {
         FencingToken::new(self.last_hold().token)
     }
 
-    /// As [`Guard::fenced_multi`].
+    /// Starts a multi that commits only if the holder's node still exists. See
+    /// [`Guard::fenced_multi`].
     pub fn fenced_multi(&self) -> Multi<'_> {
         let mut multi = self.fence.client.multi();
         for (path, version) in &self.fence.checks {
@@ -675,26 +750,31 @@ impl GuardWatcher {
     }
 }
 
-/// The states of something that is held: the present one, then each that follows, up to `Lost` or `Released`, after which the
-/// stream is over. From [`Guard::state_changes`]. States that are over before the next one is asked for are left out.
+/// A stream of a guard's states, returned by [`Guard::state_changes`].
+///
+/// The stream yields the current state, then each change, and ends after `Lost` or `Released`.
+/// Intermediate states are skipped if the consumer falls behind.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct HoldStateChanges {
     items: Unfold<(HoldSet, Option<HoldState>), HoldState>,
 }
 
 stream! {
-    /// The next state; `None` after the last.
+    /// Waits for the next state. Returns `None` after the final state.
     HoldStateChanges, HoldState
 }
 
 impl HoldStateChanges {
-    /// Waits for a state that is `predicate`, and returns it: the present one, if it is and was not yielded yet. `None` if the hold
-    /// ends first.
+    /// Waits for a state that matches `predicate`, and returns it.
+    ///
+    /// The current state counts if the stream has not yielded it yet. Returns `None` if the lock is
+    /// lost or released without a match.
     ///
     /// # Cancellation
     ///
-    /// States that were passed over stay so.
+    /// If the future is dropped, the non-matching states that it has consumed are not yielded
+    /// again.
     pub async fn wait_for(
         &mut self,
         mut predicate: impl FnMut(&HoldState) -> bool,

@@ -1,5 +1,8 @@
-//! Apache Curator's recipes for Rust. They use the same nodes as Java Curator, so that Java and Rust programs can share a
-//! lock.
+//! Apache Curator's ZooKeeper recipes for async Rust.
+//!
+//! This crate provides distributed locks, leader election, barriers, counters, caches, queues and
+//! service discovery on top of [`zk_client`]. Recipes that Curator also has use its znode layout,
+//! so Java and Rust programs can share a lock.
 //!
 //! ```
 //! use zk_client::Client;
@@ -7,68 +10,104 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // A server inside this process, for tests. Elsewhere: "zk1:2181,zk2:2181,zk3:2181/app".
+//! // An in-process test server. In production, connect to "zk1:2181,zk2:2181,zk3:2181/app".
 //! let server = zk_server_lite::ZkServer::start().await?;
 //! let client = Client::connect(server.connect_string()).await?;
 //!
 //! let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 //! let guard = mutex.acquire().await?;
 //! let token = guard.fencing_token();
-//! // `run` stops the work before another process can have the lock.
+//! // `run` cancels the work before another process can acquire the lock.
 //! guard.run(async { println!("written under {token}") }).await?;
 //! guard.release().await?;
 //! # client.close().await?;
 //! # Ok(()) }
 //! ```
 //!
-//! # Which recipe for which need
+//! # Choosing a recipe
 //!
-//! | you need | use |
-//! |---|---|
-//! | one process at a time at some work, in the order in which they asked | [`InterProcessMutex::acquire`] |
-//! | the same, for a limited time or without waiting | [`acquire_timeout`](InterProcessMutex::acquire_timeout), [`try_acquire`](InterProcessMutex::try_acquire) |
-//! | code under the lock that acquires the same lock again | [`Guard::reenter`]; [`acquire_as`](InterProcessMutex::acquire_as) with an [`Owner`] where the guard cannot be passed on |
-//! | to see who holds the lock, and who waits for whom | [`participants`](InterProcessMutex::participants); [`explain`](InterProcessMutex::explain) prints it; [`Contenders`] does without knowing the recipe |
-//! | to know your place in the queue before you wait | [`enter`](InterProcessMutex::enter) |
-//! | to ask the holder to release the lock | [`Revoker`]; the holder listens to [`revocations`](Guard::revocations) |
-//! | a resource that refuses the writes of a former holder | [`fencing_token`](Guard::fencing_token); for writes to ZooKeeper itself [`fenced_multi`](Guard::fenced_multi) |
-//! | many readers or one writer | [`InterProcessReadWriteLock`], whose two sides have the same methods |
-//! | a limited number of clients at the same time | [`InterProcessSemaphoreV2`] |
-//! | several locks, or none of them | [`InterProcessMultiLock`] |
-//! | a leader among all who take part | [`LeaderLatch`] |
-//! | to run work whenever it is this process's turn to lead | [`LeaderSelector`] |
-//! | to know who leads, without taking part | [`LeaderObserver`] |
-//! | to hand the leadership over to a certain participant | [`LeaderLatch::hand_over`], [`LeaderSelector::hand_over`]; [`LeaderObserver::set_successor`] |
-//! | a number or a value that all clients read, set and follow | [`SharedCount`], [`SharedValue`] |
-//! | a number that many clients add to | [`DistributedAtomicLong`], [`DistributedAtomicInteger`]; [`DistributedAtomicValue`] for what is no number |
-//! | a value of a type of one's own, or a whole configuration of them | `Node`, `Configuration`, with the feature `serde` |
-//! | numbers that are each given out once | [`CachedAtomicLong`] |
-//! | a node that others see for as long as this process lives | [`PersistentNode`]; [`PersistentTtlNode`] if it has children |
-//! | a list of live processes, and to be told who joins and leaves | [`GroupMember`]; [`Group`] for who is no member itself |
-//! | to find a process that offers a service, also one in Java | `ServiceDiscovery`, with the feature `discovery` |
-//! | to be told of each change of a node, or of all below it | [`PersistentWatcher`] |
-//! | nodes that are read more often than they change, in memory; and to be told of each change with the data | [`CuratorCache`] |
-//! | clients that begin together, and end together | [`DistributedDoubleBarrier`] |
-//! | clients that wait for each other after each step of their work | [`CyclicBarrier`] |
-//! | to hold up all clients for a while | [`DistributedBarrier`] |
-//! | changes that several services make together or not at all | [`TransactionCoordinator`], [`TransactionParticipant`] |
-//! | to hand work to whichever process is free | [`DistributedQueue`]; [`DistributedPriorityQueue`], [`DistributedDelayQueue`], [`DistributedIdQueue`] |
-//! | a queue of hints, of which some may be lost | [`SimpleDistributedQueue`] |
-//! | more items than one path can have | [`QueueSharder`] |
+//! The crate implements every recipe listed in Curator's documentation, and adds a few more.
 //!
-//! These are all recipes that Curator's documentation lists, and some more.
+//! ## Locks
+//!
+//! * [`InterProcessMutex`] is a fair, reentrant mutex. [`acquire`](InterProcessMutex::acquire)
+//!   waits for the lock, [`acquire_timeout`](InterProcessMutex::acquire_timeout) limits the wait,
+//!   and [`try_acquire`](InterProcessMutex::try_acquire) does not wait.
+//!   [`enter`](InterProcessMutex::enter) reports your queue position before you wait.
+//! * Reentrancy is explicit rather than tied to a thread: call [`Guard::reenter`], or use
+//!   [`acquire_as`](InterProcessMutex::acquire_as) with an [`Owner`] when you cannot pass the guard
+//!   along. A second plain `acquire` queues like any other contender, so it deadlocks if the caller
+//!   still holds the lock.
+//! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
+//!   the same methods as the mutex.
+//! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
+//! * [`InterProcessMultiLock`] acquires several locks, all or none.
+//! * [`Guard::fencing_token`] lets an external resource reject writes from a former holder.
+//!   [`Guard::fenced_multi`] does the same for writes to ZooKeeper.
+//! * [`Revoker`] requests that a holder release its lock. The holder receives such requests from
+//!   [`Guard::revocations`].
+//! * [`participants`](InterProcessMutex::participants) lists the holder and the waiters, and
+//!   [`explain`](InterProcessMutex::explain) returns a printable report. [`Contenders`] inspects a
+//!   path whose recipe you do not know.
+//!
+//! ## Leader election
+//!
+//! * [`LeaderLatch`] elects one leader among its participants.
+//! * [`LeaderSelector`] runs a job whenever this process is the leader.
+//! * [`LeaderObserver`] tracks the leader without joining the election.
+//! * [`LeaderLatch::hand_over`] and [`LeaderSelector::hand_over`] transfer leadership to a specific
+//!   participant. [`LeaderObserver::set_successor`] chooses the next leader.
+//!
+//! ## Shared values and counters
+//!
+//! * [`SharedCount`] and [`SharedValue`] hold a value that any client can read, set and watch.
+//! * [`DistributedAtomicLong`] and [`DistributedAtomicInteger`] are counters that many clients
+//!   update atomically. [`DistributedAtomicValue`] does the same for arbitrary bytes.
+//! * [`CachedAtomicLong`] allocates unique numbers.
+//! * `Node` stores a value of your own type, and `Configuration` maps a whole subtree to one. Both
+//!   require the `serde` feature.
+//!
+//! ## Membership and discovery
+//!
+//! * [`PersistentNode`] keeps a node in place for as long as this process runs. Use
+//!   [`PersistentTtlNode`] if the node needs children.
+//! * [`GroupMember`] joins a group of live processes and reports who joins and leaves. [`Group`]
+//!   watches a group without joining it.
+//! * `ServiceDiscovery` registers and finds service instances, including Java ones. It requires the
+//!   `discovery` feature.
+//!
+//! ## Watches and caches
+//!
+//! * [`PersistentWatcher`] reports changes to a node or a subtree.
+//! * [`CuratorCache`] keeps read-mostly nodes in memory and reports changes along with their data.
+//!
+//! ## Barriers and transactions
+//!
+//! * [`DistributedBarrier`] blocks all waiting clients until it is removed.
+//! * [`DistributedDoubleBarrier`] makes clients start and finish a computation together.
+//! * [`CyclicBarrier`] makes clients wait for each other after each step of a computation.
+//! * [`TransactionCoordinator`] and [`TransactionParticipant`] commit changes atomically across
+//!   several services.
+//!
+//! ## Queues
+//!
+//! * [`DistributedQueue`] distributes work to available consumers. [`DistributedPriorityQueue`],
+//!   [`DistributedDelayQueue`] and [`DistributedIdQueue`] add priorities, delays and item ids.
+//! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
+//! * [`QueueSharder`] spreads a queue over several paths when it is too large for one.
 //!
 //! # Cargo features
 //!
-//! None is on by default.
+//! No features are enabled by default.
 //!
-//! * `serde` adds `Node` and `Configuration`. The types of their values derive `Serialize` and `Deserialize`, so the program needs the crate
-//!   `serde`, too, with its feature `derive`.
-//! * `discovery` adds `ServiceDiscovery` and all that belongs to it. It includes `serde`.
+//! * `serde` adds `Node` and `Configuration`. Their value types derive `Serialize` and
+//!   `Deserialize`, so your crate also needs `serde` with its `derive` feature.
+//! * `discovery` adds `ServiceDiscovery` and its related types. It implies `serde`.
 //!
-//! # In a service
+//! # Leader election in a service
 //!
-//! One of several replicas leads and does a job, the others wait. On shutdown the next one begins at once.
+//! In this example, one replica leads and runs a job while the others stand by. When the leader
+//! shuts down, the next replica takes over immediately.
 //!
 //! ```no_run
 //! # type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -81,58 +120,71 @@
 //!     shutdown: impl Future<Output = ()>,
 //! ) -> Result<(), Failure> {
 //!     tokio::select! {
-//!         // Drops the job at the await point where it is, and after that gives the leadership back.
+//!         // Cancels the job at its current await point, then releases leadership.
 //!         () = shutdown => Ok(()),
-//!         // The job is also dropped before another replica can lead, and begins again in the next term. With `auto_requeue` only an
-//!         // error ends this: that of the election, or that of the job.
+//!         // The job is also canceled before another replica can lead, and restarts in the next
+//!         // term. With `auto_requeue`, this returns only if the election or the job fails.
 //!         ended = selector.run(|term| job(term.fencing_token())) => Ok(ended??),
 //!     }
 //! }
 //! ```
 //!
-//! The selector is built with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue). `shutdown` is ready when the process gets SIGTERM or
-//! SIGINT. Call [`Client::close`](zk_client::Client::close) when `serve` has returned: it ends the session, and with it the leadership. A
-//! process that does not handle these signals leaves the leadership to the session timeout. The repository's
-//! `examples/src/bin/service.rs` is the whole program, and says how to choose that timeout.
+//! Build the selector with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), and make
+//! `shutdown` complete on SIGTERM or SIGINT. After `serve` returns, call
+//! [`Client::close`](zk_client::Client::close) to close the session, which also releases
+//! leadership. A process that exits without handling these signals blocks the next leader until its
+//! session times out. See `examples/src/bin/service.rs` in the repository for the full program and
+//! for advice on choosing the session timeout.
 //!
-//! The job must not block its thread: the session is kept by a task of the same runtime, not by a thread as in Java, and
-//! expires if that task cannot run. Long computations belong into `tokio::task::spawn_blocking`.
+//! The job must not block its thread. Unlike the Java client, which has its own threads, this
+//! client keeps the session alive from a task on your runtime, and the session expires if that task
+//! is starved. Move long computations to `tokio::task::spawn_blocking`.
 //!
-//! # What a lost connection means
+//! # Connection loss
 //!
-//! Whatever a recipe holds belongs to the *session* of its client. The server ends a session when it has not heard from
-//! the client for the session timeout, and then another client can have the lock. There are three steps:
+//! Locks, leases and leadership belong to the client's *session*. The ensemble expires a session
+//! after receiving nothing from the client for the session timeout, and another client can then
+//! acquire the lock. A disconnected holder goes through three stages:
 //!
-//! * **Suspended**: the connection is lost, or leads to a server that is cut off from its ensemble. The session may still
-//!   live, and nobody else has the lock yet. When the connection is back with the same session, the guard reads its node
-//!   and is held again.
-//! * **Unsafe**: the [safety deadline](zk_client::Client::safe_for) has passed without a quorum confirming the session. From now on
-//!   another client may have the lock. This is when [`run`](Guard::run) stops the work;
-//!   [`run_until`](Guard::run_until) takes another of the steps.
-//! * **Lost**: the session is over, as a server or the client's own clock says, or the node was deleted. The guard stays
-//!   lost. The client opens a new session; a new `acquire` starts at the end of the queue.
+//! * **Suspended**: the client is disconnected, or its server is partitioned from the ensemble. The
+//!   session may still be alive, and no other client has the lock yet. If the client reconnects
+//!   with the same session, the guard verifies its node and is held again.
+//! * **May have expired**: the [safety deadline](zk_client::Client::safe_for) passed before a
+//!   quorum confirmed the session, so another client may now hold the lock. [`run`](Guard::run)
+//!   cancels its work at this stage. Use [`run_until`](Guard::run_until) to choose a different one.
+//! * **Lost**: the session expired, according to a server or the client's own clock, or the node
+//!   was deleted. The guard never recovers. After an expiry the client opens a new session, and a
+//!   new `acquire` starts at the back of the queue.
 //!
-//! A client cannot stop work in a process that is paused or on a thread that is blocked. Nor can it notice that its clock
-//! runs slow. In these cases only the resource can tell the
-//! old holder from the new one: it has to refuse a smaller [fencing token](FencingToken) than it has seen.
+//! The client cannot stop work in a paused process or on a blocked thread, and it cannot detect
+//! that its clock runs slow. In those cases only the protected resource can distinguish the old
+//! holder from the new one. It must reject any [fencing token](FencingToken) lower than the highest
+//! it has seen.
 //!
 //! # Cancellation
 //!
-//! The future of every acquiring function may be dropped at any await point, by `select!`, a time-out or the end of its
-//! task. No node, no watch and no task stays behind, also when connections and replies were lost. Guards may be dropped
-//! anywhere, also outside of a runtime. If the client is dropped at the same time, its session is closed if a server can
-//! be reached within a second; otherwise the session timeout removes what is left.
+//! Every acquire method is cancel safe. Its future can be dropped at any await point, for example
+//! by `select!`, a timeout or a task abort. This leaks no node, watch or task, even if connections
+//! or replies were lost.
 //!
-//! # Names and data of nodes
+//! Guards can be dropped anywhere, even outside a runtime. If the client is dropped at the same
+//! time, it closes its session provided that it can reach a server within one second. Otherwise,
+//! any remaining nodes are deleted when the session expires.
 //!
-//! Nodes are named as Curator 5 names them (`_c_<uuid>-lock-<sequence>`) and hold what Curator's hold, the address of
-//! this host. Their parents are containers, which servers delete when they have been empty for a while. The UUIDs of those who want to
-//! lead are of version 8, which Java programs do not use: [`hand_over`](LeaderLatch::hand_over) knows them by that.
+//! # Node names and data
 //!
-//! After 2^31 creates below one path servers give every new node the same number: after twelve days at 2,000 grants a
-//! second, if the path is never empty for long. The locks of this crate then go by the time of creation. Java Curator
-//! does not, and lets two holders in: if Java programs use the path too, delete it before, while nobody uses it.
-//! `(cversion + num_children) / 2` of its [`Stat`](zk_client::Stat) is the number of creates so far.
+//! Nodes follow Curator 5's naming scheme (`_c_<uuid>-lock-<sequence>`) and, as in Curator, contain
+//! the address of the local host. Their parents are container nodes, which the server deletes some
+//! time after they become empty. Election candidates use version 8 UUIDs, which Java programs do
+//! not generate. [`hand_over`](LeaderLatch::hand_over) relies on this to recognize candidates from
+//! this crate.
+//!
+//! After 2^31 creates under one parent, the sequence counter overflows and the server gives every
+//! new node the same number. At 2,000 acquisitions per second this takes twelve days, if the path
+//! is never empty for long. The locks in this crate then fall back to creation order. Java Curator
+//! does not, and can grant the lock to two holders at once. If Java programs share the path, delete
+//! it while it is idle, before it reaches the limit. The number of creates so far is
+//! `(cversion + num_children) / 2`, using the parent's [`Stat`](zk_client::Stat).
 
 mod barriers;
 mod contenders;

@@ -1,6 +1,6 @@
-//! Who takes part in a recipe, in which order, who holds, and for whom each of the others waits: values to print or to go through.
+//! Point-in-time descriptions of a recipe's holders and waiters.
 //!
-//! Pure. They show the moment at which they were read.
+//! These types are plain data and perform no I/O.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,23 +11,32 @@ use zk_proto::{SessionId, Stat, ZPathBuf};
 
 use crate::guard::FencingToken;
 
-/// One who holds something or waits for it. From `participants()` of each recipe that queues.
+/// A holder or waiter, as returned by a recipe's `participants()` method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Participant {
-    /// Its node.
+    /// The path of the participant's node.
     pub path: ZPathBuf,
-    /// What it wrote there, by default an address.
+    /// The node's data, which defaults to the address of the participant's host.
     pub data: Bytes,
-    /// The session that owns the node; 0 for a node that somebody made by hand, which no session's end removes.
+    /// The session that owns the node.
+    ///
+    /// This is 0 for a node that is not ephemeral, such as one created by hand. Session expiry
+    /// never removes such a node.
     pub session: SessionId,
-    /// How long it has been there, by the clocks of the server that made the node and of this host.
+    /// The age of the node.
+    ///
+    /// It compares the server's creation timestamp with the local clock, so it is subject to clock
+    /// skew.
     pub age: Duration,
-    /// Its place in the order of arrival, from 0.
+    /// The zero-based position in arrival order.
     pub position: usize,
-    /// The last one that it waits for; `None` for whoever holds.
+    /// The last of the nodes that this participant is waiting for, or `None` for a holder.
     pub waits_for: Option<ZPathBuf>,
-    /// The number that its guard shows; a larger one if it is a reader that was the writer before.
+    /// The participant's fencing token.
+    ///
+    /// For a reader that downgraded from the write lock, this is higher than the token that its
+    /// guard reports.
     pub fencing_token: FencingToken,
 }
 
@@ -45,7 +54,7 @@ impl Participant {
             path,
             data,
             session: stat.ephemeral_owner,
-            // Clocks differ: one that lies ahead makes a new node, not an error.
+            // If the server's clock is ahead of the local clock, report an age of zero.
             age: created.elapsed().unwrap_or_default(),
             position,
             waits_for,
@@ -53,13 +62,13 @@ impl Participant {
         }
     }
 
-    /// What it wrote there as text: of one that wants to lead its id.
+    /// Returns the node's data as text. For an election candidate, this is its id.
     #[doc(alias = "getId")]
     pub fn id(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.data)
     }
 
-    /// Whether it holds, or is about to.
+    /// Returns `true` if the participant holds the lock or is about to acquire it.
     pub fn is_holder(&self) -> bool {
         self.waits_for.is_none()
     }
@@ -73,9 +82,9 @@ impl fmt::Display for Participant {
             None => f.write_str(" holds")?,
             Some(path) => write!(f, " waits for {}", path.name().unwrap_or_default())?,
         }
-        write!(f, ", for {}", Age(self.age))?;
+        write!(f, ", age {}", Age(self.age))?;
         match self.session {
-            SessionId(0) => f.write_str(", of no session: it stays until somebody deletes it")?,
+            SessionId(0) => f.write_str(", no session (remains until deleted)")?,
             session => write!(f, ", session {session}")?,
         }
         if self.data.is_empty() {
@@ -85,7 +94,7 @@ impl fmt::Display for Participant {
     }
 }
 
-/// A time in the two largest units that it has; below a second in milliseconds.
+/// A duration displayed in its two largest units, or in milliseconds if it is under a second.
 struct Age(Duration);
 
 impl fmt::Display for Age {
@@ -106,8 +115,9 @@ impl fmt::Display for Age {
     }
 }
 
-/// What is the case at a path that is contended for, for people to read and programs to go through. From `explain()` of each
-/// recipe that queues. Printed, it has a line for each participant.
+/// A report of the holders and waiters at a path, as returned by a recipe's `explain()` method.
+///
+/// The `Display` output has one line per participant.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -118,38 +128,35 @@ impl fmt::Display for Age {
 /// let holder = mutex.acquire().await?;
 /// let waiting = mutex.enter().await?;
 /// let text = mutex.explain().await?.to_string();
-/// // /locks/report: 2 take part
-/// //   0. _c_870f69b4-…-lock-0000000004 holds, for 12 s, session 0x100000000000001, data "10.1.2.3"
-/// //   1. _c_f2b3a4ea-…-lock-0000000005 waits for _c_870f69b4-…-lock-0000000004, for 3 s, session …
-/// assert!(text.starts_with("/locks/report: 2 take part"));
+/// // /locks/report: 2 participants
+/// //   0. _c_870f…-lock-0000000004 holds, age 12 s, session 0x100000000000001, data "10.1.2.3"
+/// //   1. _c_f2b3…-lock-0000000005 waits for _c_870f…-lock-0000000004, age 3 s, session …
+/// assert!(text.starts_with("/locks/report: 2 participants"));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// The path.
+    /// The recipe's path.
     pub path: ZPathBuf,
-    /// All who take part, first come first.
+    /// The participants, in arrival order.
     pub participants: Vec<Participant>,
-    /// Names of children that take no part: nobody waits for them.
+    /// The names of children that are not participants. The recipe ignores them.
     pub foreign_children: Vec<String>,
 }
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.participants.len() {
-            0 => write!(f, "{}: nobody takes part", self.path)?,
-            1 => write!(f, "{}: 1 takes part", self.path)?,
-            count => write!(f, "{}: {count} take part", self.path)?,
+            0 => write!(f, "{}: no participants", self.path)?,
+            1 => write!(f, "{}: 1 participant", self.path)?,
+            count => write!(f, "{}: {count} participants", self.path)?,
         }
         for participant in &self.participants {
             write!(f, "\n  {participant}")?;
         }
         for name in &self.foreign_children {
-            write!(
-                f,
-                "\n  {name:?} takes no part: its name is that of no participant"
-            )?;
+            write!(f, "\n  {name:?} is ignored: not a participant node")?;
         }
         Ok(())
     }
@@ -184,7 +191,7 @@ mod tests {
         let stat = |owner| Stat {
             ephemeral_owner: SessionId(owner),
             czxid: Zxid(7),
-            // In the future: a server's clock.
+            // Simulate a server clock that is ahead of the local clock.
             ctime: i64::MAX / 4,
             ..Stat::default()
         };
@@ -204,11 +211,12 @@ mod tests {
         };
         assert_eq!(
             explanation.to_string(),
-            "/locks/a: 3 take part\n  \
-             0. lock-0000000001 holds, for 0 ms, session 0x1, data \"10.0.0.1\"\n  \
-             1. lock-0000000002 waits for lock-0000000001, for 0 ms, of no session: it stays until somebody deletes it\n  \
-             2. lock-0000000003 waits for lock-0000000002, for 0 ms, session 0x2\n  \
-             \"README\" takes no part: its name is that of no participant"
+            "/locks/a: 3 participants\n  \
+             0. lock-0000000001 holds, age 0 ms, session 0x1, data \"10.0.0.1\"\n  \
+             1. lock-0000000002 waits for lock-0000000001, age 0 ms, \
+             no session (remains until deleted)\n  \
+             2. lock-0000000003 waits for lock-0000000002, age 0 ms, session 0x2\n  \
+             \"README\" is ignored: not a participant node"
         );
     }
 }

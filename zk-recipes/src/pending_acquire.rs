@@ -1,4 +1,4 @@
-//! A place in a queue for users who want to see it: enter, look, and wait for the turn.
+//! Two-step lock acquisition, which lets the caller inspect its queue position before waiting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,10 @@ use crate::kit::hold::Hold;
 use crate::kit::queue::Queue;
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A place in the queue of a recipe. From its `enter()`, when the place is certain; dropping it gives the place up.
+/// A position in a lock's wait queue.
+///
+/// The lock's `enter()` method returns this once the contender's node has been created. Dropping it
+/// leaves the queue.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -24,16 +27,16 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
 /// let holder = mutex.acquire().await?;
-/// let mut waiting = mutex.enter().await?;
-/// assert_eq!(waiting.position(), 1); // one has to go first
+/// let mut pending = mutex.enter().await?;
+/// assert_eq!(pending.position(), 1); // one contender is ahead
 ///
 /// holder.release().await?;
-/// let guard = waiting.turn().await?;
+/// let guard = pending.wait().await?;
 /// # guard.release().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "a place that is dropped is given up"]
+#[must_use = "dropping a `PendingAcquire` leaves the queue"]
 pub struct PendingAcquire {
     acquisition: Acquisition,
 }
@@ -46,32 +49,39 @@ impl PendingAcquire {
         Ok(Self { acquisition })
     }
 
-    /// How many had to go first when the queue was last looked at: on entering, and whenever the one that is waited for is gone.
-    /// The recipe's `participants()` asks anew.
+    /// Returns the number of contenders that were ahead of this one when the queue was last read.
+    ///
+    /// The queue is read on entry and whenever the awaited predecessor leaves. For a current view,
+    /// call the recipe's `participants()`.
     pub fn position(&self) -> usize {
         let contender = self.acquisition.contender();
         contender.map_or(0, Contender::position)
     }
 
-    /// The own node; `None` once it has had its turn, and while a new place is sought after a lost session.
+    /// Returns the path of this contender's node.
+    ///
+    /// Returns `None` after the lock has been granted, and while rejoining the queue after a
+    /// session expiry.
     pub fn path(&self) -> Option<ZPath<'_>> {
         self.acquisition.contender().map(Contender::path)
     }
 
-    /// Waits for the turn; after a lost session in a new place at the back, unless the recipe is told otherwise. After a turn it
-    /// queues again.
+    /// Waits until the lock is granted.
+    ///
+    /// If the session expires, this rejoins at the back of the queue, unless the recipe is
+    /// configured to fail instead. Calling it again after a grant also rejoins the queue.
     ///
     /// # Errors
     ///
-    /// As the recipe's `acquire`.
+    /// Same as the recipe's `acquire`.
     ///
     /// # Panics
     ///
-    /// As the recipe's `acquire`.
+    /// Same as the recipe's `acquire`.
     ///
     /// # Cancellation
     ///
-    /// Safe: the place stays, and the wait can be taken up again.
+    /// Cancel safe. Dropping the future keeps the queue position, and a later call resumes waiting.
     pub async fn wait(&mut self) -> Result<Guard, Error> {
         loop {
             if let Some(guard) = self.wait_within(&WaitTimeout::default()).await? {
@@ -80,15 +90,17 @@ impl PendingAcquire {
         }
     }
 
-    /// As [`turn`](Self::turn), but waits for `timeout` at most; `None` when the time is up. The place stays.
+    /// Waits like [`wait`](Self::wait), for at most `timeout`.
+    ///
+    /// On timeout, returns `None` and keeps the queue position.
     ///
     /// # Errors
     ///
-    /// As the recipe's `acquire`.
+    /// Same as the recipe's `acquire`.
     ///
     /// # Cancellation
     ///
-    /// As [`turn`](Self::turn).
+    /// Cancel safe. Dropping the future keeps the queue position.
     pub async fn wait_timeout(&mut self, timeout: Duration) -> Result<Option<Guard>, Error> {
         let wait_timeout = WaitTimeout::new(timeout);
         let connection = ConnectionMonitor::new(&self.acquisition.queue().client);
@@ -103,15 +115,16 @@ impl PendingAcquire {
         into_guard(self.acquisition.queue(), result)
     }
 
-    /// Gives the place up, and waits until the node is gone.
+    /// Leaves the queue and waits until this contender's node is deleted.
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::ErrorKind::Request), where the server refuses that; [`Closed`](crate::ErrorKind::Closed).
+    /// [`Request`](crate::ErrorKind::Request) if the server rejects the delete, or
+    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe: the client's background worker finishes.
+    /// Cancel safe. If the future is dropped, the client's background worker deletes the node.
     pub async fn leave(self) -> Result<(), Error> {
         let path = self.acquisition.queue().path.clone();
         let result = self.acquisition.leave().await;
@@ -119,7 +132,7 @@ impl PendingAcquire {
     }
 }
 
-/// What came of an attempt, as users see it.
+/// Converts the result of an acquisition attempt to the public guard and error types.
 pub(crate) fn into_guard(
     queue: &Queue,
     result: Result<Option<Hold>, AttemptError>,

@@ -1,7 +1,7 @@
-//! Revocation: asking the holder of a lock to release it.
+//! Cooperative lock revocation, compatible with Curator.
 //!
-//! This is a convention that Curator has too: another client writes [`REVOKE_MESSAGE`] into the holder's node, and a
-//! holder that supports revocation watches its node. Nothing forces the holder to release.
+//! A client requests revocation by writing [`REVOKE_MESSAGE`] to the holder's node. A holder that
+//! supports revocation watches its node for this message, but is free to ignore it.
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -14,10 +14,10 @@ use crate::kit::names::LATCH_NAME;
 use crate::kit::sequence;
 use crate::kit::stream::{Unfold, stream};
 
-/// What is written into a holder's node to ask it to let go.
+/// The data written to a holder's node to request that it release the lock.
 pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 
-/// Asks the holder of a lock to release it.
+/// A helper for requesting that a lock holder release its lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -30,11 +30,11 @@ pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 /// let guard = mutex.acquire().await?;
 /// let mut revocations = guard.revocations();
 ///
-/// // Another program:
+/// // In another process:
 /// let participants = mutex.participants().await?;
 /// Revoker::attempt_revoke(&client, &participants[0].path).await?;
 ///
-/// // The holder:
+/// // In the holder:
 /// revocations.next().await;
 /// guard.release().await?;
 /// # Ok(()) }
@@ -43,21 +43,27 @@ pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 pub struct Revoker;
 
 impl Revoker {
-    /// Asks the holder of the node at `path` (that of one of the [participants](crate::Participant)) to let go. A node that is not
-    /// there any more is success: whoever had it let go.
+    /// Requests that the owner of the node at `path` release its lock.
+    ///
+    /// `path` is the path of a [`Participant`](crate::Participant). The call succeeds if the node
+    /// no longer exists, because the lock has then already been released.
     ///
     /// # Errors
     ///
-    /// [`NotRevocable`](ErrorKind::NotRevocable) for the node of a [`LeaderLatch`](crate::LeaderLatch), to which nothing is sent;
-    /// [`Request`](ErrorKind::Request) where the write failed, and [`Closed`](ErrorKind::Closed).
+    /// * [`NotRevocable`](ErrorKind::NotRevocable) if the node belongs to a
+    ///   [`LeaderLatch`](crate::LeaderLatch). No request is sent.
+    /// * [`Request`](ErrorKind::Request) if the write fails.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the holder may have been asked. Asking again does no harm.
+    /// If the future is dropped, the request may or may not have reached the holder. It is safe to
+    /// retry.
     pub async fn attempt_revoke<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<(), Error> {
         let path = path.into_path();
         let name = ZPath::new(&path).ok().and_then(|path| path.name());
-        // Curator's latches wait for this node with a watch that the write would use up: nobody would lead after it.
+        // Curator's latches wait on this node with a one-shot watch. A write would consume the
+        // watch, and no successor would be elected.
         if name.is_some_and(|name| sequence::split(name, LATCH_NAME).is_some()) {
             return Err(Error::new(&*path, ErrorKind::NotRevocable));
         }
@@ -69,22 +75,24 @@ impl Revoker {
     }
 }
 
-/// Requests to let go, as they come: a stream that yields once for each, as far as they could be told apart. From
-/// [`Guard::revocations`](crate::Guard::revocations). One that came while the lock was still being waited for is yielded at once.
+/// A stream of requests to release a lock, returned by
+/// [`Guard::revocations`](crate::Guard::revocations).
 ///
-/// It ends when the lock is lost or released.
+/// The stream yields once per request, although requests in quick succession may be coalesced. A
+/// request that arrived before the lock was granted is yielded immediately. The stream ends when
+/// the lock is lost or released.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct Revocations {
     items: Unfold<Source, ()>,
 }
 
 stream! {
-    /// The next request; `None` when the lock is lost or released.
+    /// Waits for the next revocation request. Returns `None` once the lock is lost or released.
     Revocations, ()
 }
 
-/// What the hold tells: its node's data with their version, and its state.
+/// Receivers for the held node's version and data, and for the hold's state.
 type Source = (watch::Receiver<(i32, Bytes)>, watch::Receiver<HoldState>);
 
 impl Revocations {
@@ -99,7 +107,7 @@ impl Revocations {
     }
 }
 
-/// Waits for data that was not seen yet and is a request; `None` at the end of the hold.
+/// Waits until the node's data is updated to [`REVOKE_MESSAGE`]. Returns `None` once the hold ends.
 async fn next_request((mut data, mut states): Source) -> Option<((), Source)> {
     loop {
         tokio::select! {

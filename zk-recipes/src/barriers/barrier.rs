@@ -1,4 +1,4 @@
-//! `DistributedBarrier`: who comes waits while there is a node.
+//! A barrier that blocks clients while its node exists.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::wait_timeout::WaitTimeout;
 use crate::kit::wait_until;
 
-/// Holds clients up for as long as it is set. It uses the same node as Curator's `DistributedBarrier`.
+/// A barrier that blocks waiting clients until it is removed.
+///
+/// It uses the same node as Curator's `DistributedBarrier`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -29,7 +31,7 @@ use crate::kit::wait_until;
 /// # Ok(()) }
 /// ```
 ///
-/// It stays set when the client that set it ends. A clone is the same instance.
+/// The barrier stays set after the client that set it exits. Clones refer to the same barrier.
 #[derive(Clone, Debug)]
 #[doc(alias = "Barrier")]
 pub struct DistributedBarrier {
@@ -38,11 +40,11 @@ pub struct DistributedBarrier {
 }
 
 impl DistributedBarrier {
-    /// The barrier at this path. Nothing is sent.
+    /// Creates a handle to the barrier at `path`, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
         let parsed = ZPathBuf::new(&*path);
@@ -52,23 +54,26 @@ impl DistributedBarrier {
         })
     }
 
-    /// The node.
+    /// Returns the path of the barrier node.
     pub fn path(&self) -> ZPath<'_> {
         self.path.as_path()
     }
 
-    /// Holds up whoever comes from now on. It may be set already.
+    /// Sets the barrier, so that calls to [`wait`](Self::wait) block. Succeeds if it is already
+    /// set.
     ///
-    /// After a lost reply the request is retried, and sets the barrier again if another client has
-    /// removed it meanwhile: Curator's layout leaves no trace of the first attempt.
+    /// The request is retried after a lost reply. If another client has removed the barrier in the
+    /// meantime, the retry sets it again, because Curator's node layout leaves no trace of the
+    /// first attempt.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// [`Closed`](ErrorKind::Closed) if the client is closed, or [`Request`](ErrorKind::Request) if
+    /// a request fails.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be set.
+    /// If the future is dropped, the barrier may or may not have been set.
     #[doc(alias = "setBarrier")]
     pub async fn set(&self) -> Result<(), Error> {
         let client = with_bounded_retry(&self.client);
@@ -79,18 +84,18 @@ impl DistributedBarrier {
         }
     }
 
-    /// Lets all go on. It may not be set.
+    /// Removes the barrier and releases all waiters. Succeeds if it is not set.
     ///
-    /// A retry after a lost reply spares a barrier that another client has set again, unless that
-    /// happens between the retry's [check](zk_client::Delete::czxid) and its delete.
+    /// A retry after a lost reply does not remove a barrier that another client has set again,
+    /// unless that happens between the retry's [check](zk_client::Delete::czxid) and its delete.
     ///
     /// # Errors
     ///
-    /// As [`set`](Self::set).
+    /// Same as [`set`](Self::set).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be removed.
+    /// If the future is dropped, the barrier may or may not have been removed.
     #[doc(alias = "removeBarrier")]
     pub async fn remove(&self) -> Result<(), Error> {
         let client = with_bounded_retry(&self.client);
@@ -98,36 +103,42 @@ impl DistributedBarrier {
         removed.map_err(|error| Error::from_client(self.path(), error))
     }
 
-    /// Waits until it is not set, through lost connections and sessions.
+    /// Waits until the barrier is not set.
+    ///
+    /// The wait continues across connection loss and session expiry.
     ///
     /// # Errors
     ///
-    /// As [`set`](Self::set).
+    /// Same as [`set`](Self::set).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::default()).await.map(drop)
     }
 
-    /// The same for a limited time; false if it is still set then, or if no server says otherwise.
+    /// Waits until the barrier is not set, for at most `timeout`.
+    ///
+    /// Returns `false` if the barrier is still set at the timeout, or if no server has confirmed
+    /// that it is gone.
     ///
     /// # Errors
     ///
-    /// As [`set`](Self::set).
+    /// Same as [`set`](Self::set).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn wait_timeout(&self, timeout: Duration) -> Result<bool, Error> {
         self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
     async fn wait_with(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
         let client = with_unlimited_retry(&self.client);
-        // The limit is for the barrier, not for the first answer.
+        // Apply the timeout only after the first reply, so that even a zero timeout checks the
+        // barrier once.
         let is_set = Notify::new();
         let removed = wait_until::node(&client, self.path(), |node| {
             is_set.notify_one();

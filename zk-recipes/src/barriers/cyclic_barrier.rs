@@ -1,7 +1,7 @@
-//! `CyclicBarrier`: members that wait for each other again and again. Here is how they join.
+//! [`CyclicBarrier`] and its join protocol.
 //!
-//! Asks the server, and does what [`cyclic_rules`](super::cyclic_rules) says. What a member does then is in
-//! [`cyclic_member`](super::cyclic_member).
+//! This module performs the I/O, and [`cyclic_rules`](super::cyclic_rules) makes the decisions.
+//! Waiting at the barrier is implemented in [`cyclic_member`](super::cyclic_member).
 
 use std::time::Duration;
 
@@ -26,7 +26,10 @@ use crate::participant::Participant;
 
 const MEMBERS_NODE: &str = "members";
 
-/// Lets a fixed number of members wait for each other, generation after generation, as `std::sync::Barrier` does for threads.
+/// A reusable barrier for a fixed number of members.
+///
+/// This is the distributed counterpart of `std::sync::Barrier`. Each round of waiting is called a
+/// *generation*.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -39,8 +42,8 @@ const MEMBERS_NODE: &str = "members";
 /// let work = async || {
 ///     let mut member = barrier.join().await?;
 ///     for step in 0..3 {
-///         // Do this step here.
-///         let passed = member.wait().await?; // until both have done it
+///         // Do the work for this step, then wait for the other member to finish it.
+///         let passed = member.wait().await?;
 ///         assert_eq!(passed.generation, step);
 ///     }
 ///     member.leave().await
@@ -49,40 +52,43 @@ const MEMBERS_NODE: &str = "members";
 /// # Ok(()) }
 /// ```
 ///
-/// # Members that are lost
+/// # Member loss
 ///
-/// A member has its place from [`join`](Self::join) until it leaves, or until its session ends, also while it works. What the others get
-/// when it is lost is for you to choose:
+/// A member occupies a slot from [`join`](Self::join) until it leaves or its session ends,
+/// including the time between waits. You can choose what happens when a member is lost:
 ///
-/// * They wait for a replacement. This is the default: whoever joins next takes the place, and has to arrive in the same generation. Members
-///   beyond the number wait in `multi` for that, as spares.
-/// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss) the generation is *broken*: everybody's [`wait`](CyclicMember::wait) returns
-///   an error of the kind [`BarrierBroken`](ErrorKind::BarrierBroken), whether it waits already or arrives later. So all know that the step has to be done
-///   again. The next `wait` is for the next generation, which needs a replacement, too.
+/// * By default, the other members wait for a replacement. The next client to join takes the free
+///   slot and must arrive in the current generation. Surplus clients wait in `join` as spares.
+/// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss), the generation is *broken*.
+///   [`wait`](CyclicMember::wait) returns [`BarrierBroken`](ErrorKind::BarrierBroken) to every
+///   member, whether it is already waiting or arrives later, so that all members know to repeat the
+///   step. The next `wait` is for the next generation, which still needs a replacement member.
 ///
-/// A `wait` that is given up (a time-out, a future that is dropped) takes nothing away from the others but this arrival: they go on waiting,
-/// and the member can arrive again. If it was counted before it gave up, its next `wait` says so at once. Java's `CyclicBarrier` breaks then;
-/// to have that, let the member leave.
+/// A `wait` that times out or is canceled only withdraws that member's arrival. The others keep
+/// waiting, and the member can arrive again. If the generation passed before the arrival was
+/// withdrawn, the member's next `wait` returns it immediately. Java's `CyclicBarrier` breaks on a
+/// timeout instead. To get that behavior, have the member leave.
 ///
-/// A member that was replaced does not get between the others: its `wait` returns an error of the kind [`Lost`](ErrorKind::Lost), and it can
-/// join again.
+/// A member that has been replaced cannot interfere with the others. Its `wait` returns
+/// [`Lost`](ErrorKind::Lost), and it can join again.
 ///
-/// All have to agree on the number of members, and on whether a loss breaks a generation; whoever does not cannot join. Curator has no such
-/// recipe, and the nodes are our own. They are gone some time after the last member.
+/// All members must use the same size and `break_on_loss` setting, or `join` fails. Curator has no
+/// equivalent recipe, so the node layout is specific to this crate. The server deletes the nodes
+/// some time after the last member leaves.
 #[derive(Clone, Debug)]
 #[doc(alias = "Barrier")]
 pub struct CyclicBarrier {
-    /// Waits for a connection for as long as it takes.
+    /// A client that retries indefinitely while disconnected.
     client: Client,
     path: ZPathBuf,
-    /// Below which each member has a node.
+    /// The parent of the member nodes.
     pub(super) members_path: ZPathBuf,
     pub(super) config: BarrierConfig,
 }
 
-/// Describes a [`CyclicBarrier`]. From [`CyclicBarrier::builder`].
+/// A builder for a [`CyclicBarrier`], returned by [`CyclicBarrier::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "builders do nothing unless you call `build`"]
 pub struct CyclicBarrierBuilder {
     client: Client,
     path: String,
@@ -91,18 +97,19 @@ pub struct CyclicBarrierBuilder {
 }
 
 impl CyclicBarrierBuilder {
-    /// A generation in which a member is lost is broken, instead of waiting for a replacement.
+    /// Breaks the current generation when a member is lost, instead of waiting for a replacement.
     #[doc(alias = "BrokenBarrierException")]
     pub fn break_on_loss(mut self) -> Self {
         self.break_on_loss = true;
         self
     }
 
-    /// The barrier. Nothing is sent.
+    /// Builds the barrier, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`InvalidArgument`](ErrorKind::InvalidArgument): there are to be none.
+    /// [`BadPath`](ErrorKind::BadPath) if the path is malformed, or
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the number of members is zero.
     pub fn build(self) -> Result<CyclicBarrier, Error> {
         let invalid = |kind| Error::new(&*self.path, kind);
         let path = ZPathBuf::new(&*self.path);
@@ -124,7 +131,8 @@ impl CyclicBarrierBuilder {
     }
 }
 
-/// Why something does not go on: what can happen to every recipe, or an answer for the user.
+/// A failed barrier operation: either a generic attempt failure, or a barrier-specific error to
+/// return to the caller.
 pub(super) enum BarrierError {
     Attempt(AttemptError),
     Rejected(ErrorKind),
@@ -137,16 +145,16 @@ impl<E: Into<AttemptError>> From<E> for BarrierError {
 }
 
 impl CyclicBarrier {
-    /// The barrier at this path, for so many members. Nothing is sent.
+    /// Creates a barrier at `path` for the given number of members, without contacting the server.
     ///
     /// # Errors
     ///
-    /// As [`build`](CyclicBarrierBuilder::build).
+    /// Same as [`build`](CyclicBarrierBuilder::build).
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, members: u32) -> Result<Self, Error> {
         Self::builder(client, path, members).build()
     }
 
-    /// Starts to describe a barrier at this path, for so many members.
+    /// Returns a builder for a barrier at `path` with the given number of members.
     pub fn builder<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -160,23 +168,28 @@ impl CyclicBarrier {
         }
     }
 
-    /// The path below which the nodes are.
+    /// Returns the parent path of the barrier's nodes.
     pub fn path(&self) -> ZPath<'_> {
         self.path.as_path()
     }
 
-    /// Takes one of the places, and waits for one if all are taken. After a restart that is until the session of the former process ends.
+    /// Joins the barrier, waiting for a free slot if it is full.
+    ///
+    /// A restarted process may have to wait until its previous session expires.
     ///
     /// # Errors
     ///
-    /// * [`BarrierConfigMismatch`](ErrorKind::BarrierConfigMismatch): the members who are there want another number of members, or something else when one is
-    ///   lost.
-    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): the node at the path holds something else.
-    /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`BarrierConfigMismatch`](ErrorKind::BarrierConfigMismatch) if the current members use a
+    ///   different size or `break_on_loss` setting.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the node at the barrier's path
+    ///   contains unrelated data.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: a place that was taken already is given back in the background.
+    /// Cancel safe. If the future is dropped after taking a slot, the slot is released in the
+    /// background.
     pub async fn join(&self) -> Result<CyclicMember, Error> {
         loop {
             if let Some(member) = self.join_with(&WaitTimeout::default()).await? {
@@ -185,15 +198,17 @@ impl CyclicBarrier {
         }
     }
 
-    /// The same for a limited time; `None` if no place is free by then, or if there is no connection.
+    /// Joins the barrier, waiting at most `timeout` for a free slot.
+    ///
+    /// Returns `None` if the barrier is still full or the client is disconnected at the timeout.
     ///
     /// # Errors
     ///
-    /// As [`join`](Self::join).
+    /// Same as [`join`](Self::join).
     ///
     /// # Cancellation
     ///
-    /// As [`join`](Self::join).
+    /// Cancel safe, like [`join`](Self::join).
     pub async fn join_timeout(&self, timeout: Duration) -> Result<Option<CyclicMember>, Error> {
         self.join_with(&WaitTimeout::new(timeout)).await
     }
@@ -225,7 +240,7 @@ impl CyclicBarrier {
         }
     }
 
-    /// Joins in one session.
+    /// Attempts to join within a single session.
     async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, BarrierError> {
         let mut connection = ConnectionMonitor::new(&self.client);
         let Some(session) = connection.wait_connected().await.session() else {
@@ -242,7 +257,8 @@ impl CyclicBarrier {
                     _ => continue,
                 }
             };
-            // Read after the list: if nobody has joined since, there was nobody to pass another generation.
+            // Read the progress after the member list. If no member has joined since, no further
+            // generation can have passed.
             let progress = match client.get_data(self.path()).send().await {
                 Ok(node) => node,
                 Err(error) if error.is_no_node() => continue,
@@ -282,9 +298,10 @@ impl CyclicBarrier {
             let node = self.members_path.as_path();
             let node = OwnedNode::planned(&client, child_path(node, &name), session);
             let mut multi = client.multi();
-            // The version alone would also match a list that was deleted and created again.
+            // A version check alone would also match a `members` node that was deleted and
+            // recreated.
             if stat.num_children == 0 {
-                // Only a delete can check that a node has no children.
+                // Delete is the only operation that can assert that a node has no children.
                 multi.delete(&self.members_path).version(stat.version);
                 let create = multi.create(&self.members_path, config.to_string());
                 create.mode(CreateMode::Container);
@@ -302,7 +319,8 @@ impl CyclicBarrier {
                     .set_data(self.path(), progress.to_string())
                     .version(progress_version);
             } else {
-                // The server may have deleted both nodes since, and others begun with generation 0.
+                // The server may have deleted both containers since the read, and new members may
+                // have restarted at generation 0.
                 let _ = multi.check(self.path()).version(progress_version);
             }
             let _ = multi
@@ -315,7 +333,7 @@ impl CyclicBarrier {
                     node.mark_gone();
                     continue;
                 }
-                // The answer was lost.
+                // The reply was lost, so check whether the member node was created.
                 ConnectionMonitor::new(&client)
                     .sync(&client, node.path())
                     .await?;
@@ -328,8 +346,10 @@ impl CyclicBarrier {
         }
     }
 
-    /// The terms, the metadata of their node, and the names of the members, who may have become
-    /// fewer since; `None` if there is no list.
+    /// Reads the barrier's config and member list. Returns `None` if the `members` node does not
+    /// exist.
+    ///
+    /// Members may leave after the read without changing the node's version.
     pub(super) async fn read_members(
         &self,
         client: &Client,
@@ -353,15 +373,21 @@ impl CyclicBarrier {
         }
     }
 
-    /// All members, by their places. The others wait for those who [hold](Participant::is_holder): these have not arrived yet.
+    /// Returns the current members, ordered by slot index.
+    ///
+    /// [`Participant::is_holder`] is `true` for members that have not arrived yet and are therefore
+    /// holding up the others.
     ///
     /// # Errors
     ///
-    /// [`NodeKindConflict`](ErrorKind::NodeKindConflict); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the node at the barrier's path
+    ///   contains unrelated data.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
         self.read_participants().await.map_err(|e| self.to_error(e))
     }
@@ -386,7 +412,7 @@ impl CyclicBarrier {
         };
         let path = |name: &str| {
             let path = child_path(self.members_path.as_path(), name);
-            ZPathBuf::new(path).expect("a server named it")
+            ZPathBuf::new(path).expect("child names returned by the server are valid")
         };
         let last = members.keys().rfind(|name| !has_arrived(name));
         let awaited = last.map_or_else(|| self.members_path.clone(), |last| path(last));
@@ -409,7 +435,7 @@ impl CyclicBarrier {
     }
 }
 
-/// The terms, the metadata of their node, and the names of the members.
+/// The stored config, the `Stat` of the `members` node, and the member names.
 pub(super) type MemberList = (Option<BarrierConfig>, Stat, Vec<String>);
 
 pub(super) fn require_valid<T>(data: Option<T>) -> Result<T, BarrierError> {

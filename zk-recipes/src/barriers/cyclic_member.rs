@@ -1,10 +1,11 @@
-//! A member of a [`CyclicBarrier`]: how it arrives, and how a generation ends.
+//! The member side of a [`CyclicBarrier`]: arriving and completing generations.
 //!
-//! Asks the server, and does what [`cyclic_rules`](super::cyclic_rules) says. All requests of a member are of one session: with that its
-//! place is lost.
+//! This module performs the I/O, and [`cyclic_rules`](super::cyclic_rules) makes the decisions. A
+//! member sends all its requests in one session, and loses its slot when that session ends.
 //!
-//! For each generation a member creates its arrival, reads how far the others are, with a watch, and reads that again when it is woken.
-//! Whoever sees that there are enough arrivals ends the generation in one transaction, which deletes them.
+//! In each generation, a member creates an arrival node, reads the barrier's progress with a watch,
+//! and reads it again when the watch fires. The first member to see that all members have arrived
+//! completes the generation with a multi that also deletes the arrival nodes.
 
 use std::time::Duration;
 
@@ -23,33 +24,40 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::OwnedNode;
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A generation that all members have passed. From [`CyclicMember::wait`].
+/// A generation that all members have passed, returned by [`CyclicMember::wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PassedGeneration {
-    /// Its number. It grows by one with each generation, broken ones included, for as long as there are members.
+    /// The generation number.
+    ///
+    /// It increases by one per generation, including broken ones, for as long as the barrier has
+    /// members.
     pub generation: u64,
-    /// Whether this member ended it. Exactly one member did: let that one do what is to be done once for each generation.
+    /// Whether this member completed the generation.
+    ///
+    /// This is `true` for exactly one member, which can perform any once-per-generation work.
     pub is_leader: bool,
 }
 
-/// A place in a [`CyclicBarrier`]. From [`CyclicBarrier::join`]. Dropped, it is given back in the background.
+/// A member of a [`CyclicBarrier`], returned by [`CyclicBarrier::join`].
+///
+/// Dropping it releases the member's slot in the background.
 #[derive(Debug)]
-#[must_use = "a member that is dropped leaves at once"]
+#[must_use = "dropping the member leaves the barrier immediately"]
 pub struct CyclicMember {
     barrier: CyclicBarrier,
-    /// Works in the session of the node only.
+    /// A client bound to the session that owns `node`.
     client: Client,
     connection: ConnectionMonitor,
     node: OwnedNode,
-    /// The generation that this member passes next.
+    /// The next generation for this member to pass.
     generation: u64,
-    /// How many arrivals of this member there were in it.
+    /// The number of arrival attempts in the current generation.
     attempts: u64,
 }
 
 impl CyclicMember {
-    /// With a node that is there, of the client's one session.
+    /// Creates a member. `node` must exist and belong to the session that `client` is bound to.
     pub(super) fn new(
         barrier: CyclicBarrier,
         client: Client,
@@ -66,31 +74,40 @@ impl CyclicMember {
         }
     }
 
-    /// The number of this member's place, from 0 up to the number of members. A replacement has that of the member that was lost.
+    /// Returns this member's zero-based slot index, which is less than the barrier's size.
+    ///
+    /// A replacement takes over the index of the lost member.
     pub fn index(&self) -> usize {
-        member_index(self.node.name()).expect("it was put into the name")
+        member_index(self.node.name()).expect("member node names start with the slot index")
     }
 
-    /// The generation that this member waits for next.
+    /// Returns the generation that the next call to [`wait`](Self::wait) waits for.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Waits until all members have arrived, through lost connections.
+    /// Waits until all members have arrived at the barrier.
+    ///
+    /// The wait continues across connection loss.
     ///
     /// # Errors
     ///
-    /// * [`BarrierBroken`](ErrorKind::BarrierBroken), with [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss): a member was lost before all had arrived.
-    ///   This member goes on with the next generation.
-    /// * [`Lost`](ErrorKind::Lost): this member's session ended, or somebody deleted its node. The others may have passed the generation, with
-    ///   a replacement or without. Join again.
-    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): somebody else has written to the node at the path.
-    /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`BarrierBroken`](ErrorKind::BarrierBroken) if
+    ///   [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
+    ///   before all members arrived. This member advances to the next generation.
+    /// * [`Lost`](ErrorKind::Lost) if this member's session ended or its node was deleted. The
+    ///   others may have passed the generation, with or without a replacement. Join again to
+    ///   continue.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the barrier's node was overwritten
+    ///   with unrelated data.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: this member counts as absent again as soon as the background has deleted a node. If the others went on before that, the next
-    /// call returns the generation that it missed, at once.
+    /// Cancel safe. Dropping the future withdraws the arrival in the background. If the generation
+    /// passes before the withdrawal takes effect, the next call returns that generation
+    /// immediately.
     #[doc(alias = "await")]
     pub async fn wait(&mut self) -> Result<PassedGeneration, Error> {
         loop {
@@ -100,16 +117,19 @@ impl CyclicMember {
         }
     }
 
-    /// The same for a limited time; `None` if not all have arrived by then: this member counts as absent again. Also `None` if there is no
-    /// connection, and then the next call may return the same generation at once.
+    /// Waits until all members have arrived, for at most `timeout`.
+    ///
+    /// On timeout, withdraws this member's arrival and returns `None`. It also returns `None` if
+    /// the client is disconnected, in which case the generation may still pass and the next call
+    /// returns it immediately.
     ///
     /// # Errors
     ///
-    /// As [`wait`](Self::wait).
+    /// Same as [`wait`](Self::wait).
     ///
     /// # Cancellation
     ///
-    /// As [`wait`](Self::wait).
+    /// Cancel safe, like [`wait`](Self::wait).
     pub async fn wait_timeout(
         &mut self,
         timeout: Duration,
@@ -163,7 +183,8 @@ impl CyclicMember {
                 arrival.mark_gone();
                 return Err(self.on_node_deleted());
             }
-            // Where the answer was lost there may be two: they count as one.
+            // Retrying after a lost reply can create a duplicate arrival node, but each member is
+            // counted only once.
             if check_committed(&self.client, arrived).await? {
                 break arrival;
             }
@@ -176,7 +197,7 @@ impl CyclicMember {
                 let progress_version = barrier_node.stat.version;
                 let (is_broken, loss_watch) =
                     self.check_member_loss(&progress, progress_version).await?;
-                // One child more: the list of members.
+                // The comparison is strict because one child is the `members` node.
                 let maybe_all_arrived = barrier_node.stat.num_children.cast_unsigned() as usize
                     > self.barrier.config.members;
                 let has_ended = is_broken
@@ -200,7 +221,8 @@ impl CyclicMember {
                 }
             }
             if let Some(end) = self.read_generation_end().await? {
-                // Whoever ended the generation has deleted what he counted. If there was one arrival only, it was this one.
+                // The member that completed the generation deleted the arrivals it counted. After a
+                // single attempt, that must include this node.
                 if self.attempts == 1 && end.outcome != GenerationOutcome::Broken {
                     arrival.mark_gone();
                 }
@@ -209,13 +231,17 @@ impl CyclicMember {
         }
     }
 
-    /// Reads the data of the path. What is behind this member was not written by members: to wait for its generation would be in vain.
+    /// Parses the barrier node's data, rejecting a generation older than this member's.
+    ///
+    /// Members never write an older generation, so waiting for it to catch up would hang.
     fn parse_progress(&self, data: &[u8]) -> Result<Progress, BarrierError> {
         let progress = Progress::parse(data);
         require_valid(progress.filter(|progress| progress.generation >= self.generation))
     }
 
-    /// What became of this member's generation, if it is over. An error if the place is lost: then this member was not counted.
+    /// Reads the outcome of this member's generation, or returns `None` if it is still in progress.
+    ///
+    /// Fails if the member has lost its slot, because it may then not have been counted.
     async fn read_generation_end(&self) -> Result<Option<GenerationEnd>, BarrierError> {
         let mut reads = self.client.multi_read();
         let barrier_node = reads.get_data(self.barrier.path());
@@ -235,20 +261,23 @@ impl CyclicMember {
         Ok(end.map(|outcome| GenerationEnd {
             outcome,
             next: match outcome {
-                // Later ones that are broken are told one by one.
+                // Advance by one, so that the next wait still reports a later broken generation.
                 GenerationOutcome::Passed { .. } => self.generation + 1,
                 GenerationOutcome::Broken => progress.generation,
             },
         }))
     }
 
-    /// Somebody deleted this member's node.
+    /// Records that this member's node was deleted externally, and returns the error to report.
     fn on_node_deleted(&self) -> BarrierError {
         self.node.mark_gone();
         AttemptError::NodeGone.into()
     }
 
-    /// Where a loss breaks the generation: whether it did, or a watch that tells of one.
+    /// Breaks the generation if `break_on_loss` is set and a member has been lost.
+    ///
+    /// Returns whether a loss was detected and, if not, a watch on the member list. Without
+    /// `break_on_loss`, no watch is set.
     async fn check_member_loss(
         &self,
         progress: &Progress,
@@ -279,7 +308,8 @@ impl CyclicMember {
             ..config
         };
         let mut multi = client.multi();
-        // Without its node, this member could be writing to a barrier that was created since.
+        // If this member's node is gone, the barrier may have been recreated and must not be
+        // modified.
         multi.check(self.node.path());
         let _ = multi
             .set_data(&barrier.members_path, reset_config.to_string())
@@ -287,12 +317,15 @@ impl CyclicMember {
         let _ = multi
             .set_data(barrier.path(), progress.after_break().to_string())
             .version(progress_version);
-        // If not, somebody else was faster.
+        // A conflict means that another member updated the barrier first.
         check_committed(client, multi.commit().await).await?;
         Ok((true, None))
     }
 
-    /// Ends the generation if all have arrived. False if they have not; then the last one does this.
+    /// Attempts to complete the generation.
+    ///
+    /// Returns `false` if some members have not arrived, in which case the last one to arrive
+    /// completes it.
     async fn try_pass(
         &self,
         progress: &Progress,
@@ -322,27 +355,30 @@ impl CyclicMember {
         let _ = multi
             .set_data(barrier.path(), next.to_string())
             .version(progress_version);
-        // If not, somebody else has ended it, or somebody has given up: that is to be seen.
+        // A conflict means that another member completed the generation or withdrew. The caller
+        // rereads the state to find out which.
         check_committed(client, multi.commit().await).await?;
         Ok(true)
     }
 
-    /// Gives the place back.
+    /// Leaves the barrier and frees this member's slot.
     ///
     /// # Errors
     ///
-    /// [`Lost`](ErrorKind::Lost): the session ended before; [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`Lost`](ErrorKind::Lost) if the session ended first.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the delete.
     ///
     /// # Cancellation
     ///
-    /// Safe: it is given back in the background.
+    /// Cancel safe. If the future is dropped, the slot is released in the background.
     pub async fn leave(self) -> Result<(), Error> {
         let deleted = self.node.delete(&self.connection).await;
         deleted.map_err(|error| self.barrier.to_error(error.into()))
     }
 }
 
-/// How a generation ended, and which one is next.
+/// The outcome of a generation, and the number of the next generation to wait for.
 struct GenerationEnd {
     outcome: GenerationOutcome,
     next: u64,

@@ -1,5 +1,7 @@
-//! Members of a cyclic barrier and a spare one, in every order of their requests. Some die, give up, or are cancelled, whose nodes are
-//! deleted later.
+//! An exhaustive model check of the cyclic barrier protocol.
+//!
+//! The model explores every interleaving of requests from the members and a spare. Injected faults
+//! are session expiry, timeouts, and cancellation with delayed node deletion.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -8,7 +10,7 @@ use super::*;
 
 const MEMBER_COUNT: usize = 2;
 
-/// Where somebody is: what he has read, and does next.
+/// An actor's next step, along with the values it has read so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Step {
     ReadConfig,
@@ -32,7 +34,7 @@ enum Step {
     Arrive,
     ReadProgress,
     CheckMemberLoss(Progress, u32, usize),
-    /// With the list of members at which it was last looked.
+    /// The last field is the version of the `members` node when it was last read.
     CheckConfig(Progress, u32, usize, u32),
     CommitBreak(Progress, u32, u32),
     ListMembersForPass(Progress, u32, u32),
@@ -42,7 +44,7 @@ enum Step {
         progress_version: u32,
         members_cversion: u32,
     },
-    /// After having given up, or not.
+    /// The flag is `true` if the wait timed out.
     ReadOutcome(bool),
     Done,
 }
@@ -51,7 +53,7 @@ enum Step {
 struct Actor {
     step: Step,
     member: String,
-    /// How often he has joined: his names are new ones each time.
+    /// The number of joins so far, used to give each join a unique member name.
     join_count: usize,
     generation: u64,
     attempts: u64,
@@ -61,18 +63,19 @@ struct Actor {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     local_config: BarrierConfig,
-    /// How many generations each member wants to pass.
+    /// The number of generations that each member tries to pass.
     target_generations: usize,
     progress: (Progress, u32),
     config: (Option<BarrierConfig>, u32),
     members: BTreeSet<String>,
-    /// Changes with the list of members, where somebody watches that.
+    /// The child version of the `members` node. Tracked only with `break_on_loss`, when members
+    /// watch it.
     members_cversion: u32,
     arrivals: BTreeSet<String>,
-    /// Arrivals that the background has still to delete.
+    /// Arrival nodes that the background worker has yet to delete.
     pending_deletes: BTreeSet<String>,
     actors: Vec<Actor>,
-    /// Whether each generation was passed.
+    /// For each finished generation, `true` if it passed and `false` if it broke.
     outcomes: Vec<bool>,
     fault_budget: usize,
 }
@@ -125,7 +128,7 @@ impl World {
         self.members_cversion += u32::from(removed && self.local_config.break_on_loss);
     }
 
-    /// The world after the next step of this actor; `None` if he waits for others, or is done.
+    /// Returns the state after the actor's next step, or `None` if the actor is blocked or done.
     fn step(&self, actor_id: usize) -> Option<Self> {
         let mut next = self.clone();
         let actor = self.actors[actor_id].clone();
@@ -146,7 +149,7 @@ impl World {
                 version,
                 names,
             } => match self.local_config.decide_join(config, &names) {
-                JoinDecision::ConfigMismatch(_) => panic!("all agree"),
+                JoinDecision::ConfigMismatch(_) => panic!("all actors use the same config"),
                 JoinDecision::Full => Step::AwaitVacancy,
                 JoinDecision::Join {
                     index,
@@ -216,7 +219,7 @@ impl World {
             }
             Step::CheckMemberLoss(progress, progress_version, count) => {
                 if self.members.len() < MEMBER_COUNT {
-                    // The terms are read before the list is read again.
+                    // The config is read before the member list is read again.
                     match self.config {
                         (Some(config), version) if config.was_full => {
                             Step::CheckConfig(progress, progress_version, count, version)
@@ -282,7 +285,10 @@ impl World {
                     for other in &self.actors {
                         let is_member = self.members.contains(&other.member);
                         let arrived = other.generation == progress.generation && other.attempts > 0;
-                        assert!(!is_member || arrived, "early: {self:?}");
+                        assert!(
+                            !is_member || arrived,
+                            "generation passed before all members arrived: {self:?}"
+                        );
                     }
                     next.end_generation(progress.after_pass(&actor.member), true);
                 }
@@ -316,7 +322,7 @@ impl World {
                         } else {
                             self.progress.0.generation
                         };
-                        // What was not counted is deleted later.
+                        // Arrival nodes that were not counted are deleted in the background.
                         let is_own =
                             |name: &&String| name.starts_with(&format!("{}.", actor.member));
                         next.pending_deletes
@@ -330,7 +336,7 @@ impl World {
         Some(next)
     }
 
-    /// What can happen to this actor against his will, or that of the others.
+    /// Returns the states reachable by injecting one fault into the actor.
     fn fault_successors(&self, actor_id: usize) -> Vec<Self> {
         let actor = &self.actors[actor_id];
         let mut worlds = Vec::new();
@@ -340,7 +346,7 @@ impl World {
         let mut next = self.clone();
         next.fault_budget -= 1;
         let is_own = |name: &String| name.starts_with(&format!("{}.", actor.member));
-        // The session ends, and with it all nodes. Somebody like him comes back.
+        // Session expiry deletes all of the actor's nodes. The actor then rejoins as a new member.
         let mut dead = next.clone();
         dead.remove(&actor.member);
         dead.arrivals.retain(|name| !is_own(name));
@@ -348,7 +354,7 @@ impl World {
         dead.actors[actor_id].step = Step::ReadConfig;
         worlds.push(dead);
         if !matches!(actor.step, Step::Arrive) {
-            // The future is dropped.
+            // The `wait` future is dropped.
             let mut dropped = next.clone();
             let own_arrivals = self.arrivals.iter().filter(|name| is_own(name)).cloned();
             dropped.pending_deletes.extend(own_arrivals);
@@ -356,7 +362,7 @@ impl World {
             worlds.push(dropped);
         }
         if matches!(actor.step, Step::AwaitWatch { .. }) {
-            // The time is up.
+            // The wait times out.
             let last = arrival_name(&actor.member, actor.generation, actor.attempts - 1);
             next.arrivals.remove(&last);
             next.actors[actor_id].step = Step::ReadOutcome(true);
@@ -365,19 +371,25 @@ impl World {
         worlds
     }
 
-    /// Nothing moves any more: is that right?
+    /// Asserts that a state with no successors is neither a deadlock nor an unreported member loss.
     fn check_terminal(&self) {
         let is_waiting = |actor: &Actor| matches!(actor.step, Step::AwaitWatch { .. });
         let waiting = self.actors.iter().filter(|actor| is_waiting(actor)).count();
-        assert!(waiting < MEMBER_COUNT, "all are there, and wait: {self:?}");
+        assert!(
+            waiting < MEMBER_COUNT,
+            "deadlock: all members arrived but are still waiting: {self:?}"
+        );
         let lost = |config: BarrierConfig| config.is_broken(self.members.len());
         let lost = self.config.0.is_some_and(lost);
-        assert!(waiting == 0 || !lost, "nobody was told of a loss: {self:?}");
+        assert!(
+            waiting == 0 || !lost,
+            "waiting members were not notified of a member loss: {self:?}"
+        );
     }
 }
 
 fn explore(initial: World) -> usize {
-    // Hashes only: there are many worlds.
+    // Store only hashes to save memory, because the state space is large.
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     let mut seen = HashSet::from([hasher.hash_one(&initial)]);
     let mut frontier = vec![initial];
@@ -403,11 +415,14 @@ fn explore(initial: World) -> usize {
             }
         }
     }
-    assert!(passed, "nobody came through");
+    assert!(
+        passed,
+        "no execution passed the target number of generations"
+    );
     seen.len()
 }
 
-/// Two members and a spare one pass one generation, and two members pass two.
+/// Covers two members and a spare passing one generation, and two members passing two generations.
 #[test]
 #[ignore = "slow: explores every interleaving"]
 fn no_interleaving_passes_early_or_deadlocks() {
@@ -423,8 +438,11 @@ fn no_interleaving_passes_early_or_deadlocks() {
             target_generations,
             fault_budget,
         ));
-        println!("{worlds} for {break_on_loss} {actors} {target_generations} {fault_budget}");
-        assert!(worlds > 1_000, "{worlds}");
+        println!(
+            "explored {worlds} states: break_on_loss={break_on_loss} actors={actors} \
+             generations={target_generations} faults={fault_budget}"
+        );
+        assert!(worlds > 1_000, "explored only {worlds} states");
     }
 }
 

@@ -1,34 +1,38 @@
-//! What the nodes of a [`CyclicBarrier`](super::CyclicBarrier) say: who may join, whether all have arrived, and what became of a
-//! generation.
+//! The node layout and decision logic of a [`CyclicBarrier`](super::CyclicBarrier), free of I/O.
 //!
-//! Pure. What must always hold, and is tried in every order of events below: a generation is passed only if each of its members arrived
-//! in it, all members are told the same of it, and nobody waits while all are there.
+//! The model check in `cyclic_model.rs` verifies three invariants over all interleavings:
 //!
-//! | node | holds |
+//! * A generation passes only if every member arrived in it.
+//! * All members observe the same outcome for a generation.
+//! * No member stays blocked once all members have arrived.
+//!
+//! | Node | Contents |
 //! |---|---|
-//! | `<path>` | [`Progress`]: changes when a generation ends |
-//! | `<path>/members` | [`BarrierConfig`]: changes when somebody joins |
-//! | `<path>/members/<index>-<uuid>` | a member, for as long as it lives |
-//! | `<path>/<index>-<uuid>.<generation>.<attempt>` | that member has arrived |
+//! | `<path>` | [`Progress`], updated when a generation ends |
+//! | `<path>/members` | [`BarrierConfig`], updated when a member joins |
+//! | `<path>/members/<index>-<uuid>` | One ephemeral node per member |
+//! | `<path>/<index>-<uuid>.<generation>.<attempt>` | One ephemeral node per arrival |
 //!
-//! An arrival has the number of its generation in its name, so that one that comes late counts nowhere else. It has that of the attempt,
-//! so that the node of a wait that was given up can be deleted later, when its member may be waiting again.
+//! An arrival's name includes the generation, so that a late arrival cannot count toward another
+//! generation. It includes the attempt number, so that the node of an abandoned wait can be deleted
+//! in the background while its member waits again.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use uuid::Uuid;
 
-/// How far the members have come.
+/// The barrier's generation state, stored in the node at the barrier's path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Progress {
-    /// The generation in which members arrive now. It only grows.
+    /// The current generation. It never decreases.
     pub(super) generation: u64,
-    /// The last one that was passed, and who ended it. Those between it and the present one are broken.
+    /// The last generation that passed, and the member that completed it.
+    ///
+    /// All later generations before the current one were broken.
     pub(super) last_passed: Option<(u64, String)>,
 }
 
-/// What became of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GenerationOutcome {
     Passed { is_leader: bool },
@@ -36,7 +40,8 @@ pub(super) enum GenerationOutcome {
 }
 
 impl Progress {
-    /// Reads the data of the path. One that was just made as a parent has none.
+    /// Parses the barrier node's data. A newly created parent node is empty, which means
+    /// generation 0.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(data).ok()?;
         let fields: Vec<_> = text.split(' ').collect();
@@ -54,7 +59,7 @@ impl Progress {
         }
     }
 
-    /// After the present generation was passed.
+    /// Returns the state after `leader` completes the current generation.
     pub(super) fn after_pass(&self, leader: &str) -> Self {
         Self {
             generation: self.generation + 1,
@@ -62,7 +67,7 @@ impl Progress {
         }
     }
 
-    /// After the present generation was broken.
+    /// Returns the state after the current generation breaks.
     pub(super) fn after_break(&self) -> Self {
         Self {
             generation: self.generation + 1,
@@ -70,8 +75,10 @@ impl Progress {
         }
     }
 
-    /// What became of the generation that this member was to pass next; `None` if that is the present one. No later one can have been
-    /// passed without this member.
+    /// Returns the outcome of `generation` for `member`, or `None` if it is still in progress.
+    ///
+    /// `generation` must be the member's next generation. No later one can have passed without that
+    /// member.
     pub(super) fn outcome_of(&self, generation: u64, member: &str) -> Option<GenerationOutcome> {
         if generation >= self.generation {
             return None;
@@ -95,24 +102,28 @@ impl fmt::Display for Progress {
     }
 }
 
-/// What all members have to agree on, and whether they have been all there.
+/// The settings that all members must share, and whether the barrier has been full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct BarrierConfig {
     pub(super) members: usize,
-    /// A generation in which a member is lost is broken.
+    /// Whether losing a member breaks the current generation.
     pub(super) break_on_loss: bool,
-    /// All places have been taken since the last loss that was noticed. So a free one is a loss.
+    /// Whether all slots have been filled since the last detected loss. If so, a free slot means
+    /// that a member was lost.
     pub(super) was_full: bool,
 }
 
-/// What somebody can do who wants to join.
+/// The next action for a client that is trying to join.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum JoinDecision {
-    /// The others have other terms.
+    /// The current members use different settings.
     ConfigMismatch(BarrierConfig),
-    /// Wait for a place.
+    /// All slots are taken, so the client must wait.
     Full,
-    /// Take this one, and write these terms. `breaks_generation`: the present generation has lost a member, and is broken by that.
+    /// The client should take slot `index` and store `config`.
+    ///
+    /// If `breaks_generation` is set, a member was lost and the join must also break the current
+    /// generation.
     Join {
         index: usize,
         config: BarrierConfig,
@@ -121,7 +132,8 @@ pub(super) enum JoinDecision {
 }
 
 impl BarrierConfig {
-    /// Reads the data of the list of members; `Some(None)` if there are none yet.
+    /// Parses the data of the `members` node. Returns `Some(None)` if no config has been stored
+    /// yet.
     pub(super) fn parse(data: &[u8]) -> Option<Option<Self>> {
         let text = std::str::from_utf8(data).ok()?;
         let mut fields = text.split(' ');
@@ -141,12 +153,13 @@ impl BarrierConfig {
         fields.next().is_none().then_some(Some(config))
     }
 
-    /// Whether a member that was there is gone, and that breaks the generation.
+    /// Returns `true` if having only `members` members implies a loss that breaks the generation.
     pub(super) fn is_broken(&self, members: usize) -> bool {
         self.break_on_loss && self.was_full && members < self.members
     }
 
-    /// With these terms of one's own, where there are others with theirs.
+    /// Decides how a client with this config should join, given the stored config and the current
+    /// member names.
     pub(super) fn decide_join(self, existing: Option<Self>, names: &[String]) -> JoinDecision {
         let breaks_generation = existing.is_some_and(|existing| existing.is_broken(names.len()));
         if let (Some(existing), false) = (existing, names.is_empty()) {
@@ -160,7 +173,7 @@ impl BarrierConfig {
         let taken: BTreeSet<_> = names.iter().filter_map(|name| member_index(name)).collect();
         let free = (0..).find(|index| !taken.contains(index));
         JoinDecision::Join {
-            index: free.expect("there are more numbers than nodes"),
+            index: free.expect("a finite member list leaves some index free"),
             config: Self {
                 was_full: names.len() + 1 == self.members,
                 ..self
@@ -179,30 +192,31 @@ impl fmt::Display for BarrierConfig {
     }
 }
 
-/// Whether a child of the list is a member. Others may have put something there that is none.
+/// Returns `true` if `name` is a member node name. The `members` node may also have foreign
+/// children.
 pub(super) fn is_member(name: &str) -> bool {
     let id = name.split_once('-').map(|(_, id)| id);
     member_index(name).is_some() && id.is_some_and(|id| Uuid::try_parse(id).is_ok())
 }
 
-/// The place in a member's name.
+/// Parses the slot index from a member node name.
 pub(super) fn member_index(member: &str) -> Option<usize> {
     member.split_once('-')?.0.parse().ok()
 }
 
-/// The name of an arrival.
 pub(super) fn arrival_name(member: &str, generation: u64, attempt: u64) -> String {
     format!("{member}.{generation}.{attempt}")
 }
 
-/// The member that an arrival in this generation is of.
+/// Returns the member that created the arrival node `name`, if the node belongs to `generation`.
 pub(super) fn arrived_member(name: &str, generation: u64) -> Option<&str> {
     let (rest, _attempt) = name.rsplit_once('.')?;
     let (member, number) = rest.rsplit_once('.')?;
     (number.parse() == Ok(generation)).then_some(member)
 }
 
-/// All arrivals of the present members in this generation, if all members are there and each has arrived.
+/// Returns the current members' arrival nodes for `generation`, if the barrier is full and every
+/// member has arrived.
 pub(super) fn arrivals_if_complete<'c>(
     count: usize,
     members: &[String],
@@ -320,7 +334,7 @@ mod tests {
             CONFIG.decide_join(Some(full), &names(&["0-a", "1-b"])),
             JoinDecision::Full
         );
-        // A member was lost, and nobody has noticed yet.
+        // A member was lost, and no other member has detected it yet.
         assert_eq!(
             CONFIG.decide_join(Some(full), &names(&["1-b"])),
             joins(0, true, true)
@@ -333,7 +347,7 @@ mod tests {
             CONFIG.decide_join(Some(other_config), &names(&["0-a"])),
             JoinDecision::ConfigMismatch(other_config)
         );
-        // What those wrote who are gone binds nobody.
+        // The stored config is ignored once all members have left.
         assert_eq!(
             CONFIG.decide_join(Some(other_config), &[]),
             joins(0, false, false)

@@ -1,19 +1,24 @@
-//! `DistributedDoubleBarrier`: members begin together and end together.
+//! A barrier that members enter together and leave together.
 //!
-//! Each member has an ephemeral node `<path>/<uuid>`. Whoever sees enough of them creates `<path>/ready`, which lets all in. The rules
-//! are Curator's, with differences that its members do not notice:
+//! Each member has an ephemeral node `<path>/<uuid>`. The first member to see enough of these nodes
+//! opens the round by creating `<path>/ready`, which admits all members. The protocol is Curator's,
+//! with these differences, which are transparent to Curator members:
 //!
-//! * Children that are no members, because they have other names, neither count nor are waited for.
-//! * `ready` is created in one transaction that writes to the nodes of all who are counted. So nobody enters with too few; a member that
-//!   missed the announcement learns it from the version of its own node; and one that gives up deletes its node only if it has the first
-//!   version, and so knows whether the others count on it.
-//! * A member enters as soon as `ready` was created, whatever it sees when it looks: the others may have left by then.
-//! * A member that comes while others are inside writes to `ready`. So whoever is older than the last write to `ready` is inside. A
-//!   `ready` without such a member was left behind by members that have all died. It lets nobody in, and is deleted.
-//! * `ready` is deleted together with the node of the last one inside, and only if nobody has come since he looked.
-//! * Every round reuses the name `ready`, so each delete of it is fenced: by the member's own node,
-//!   or, after the member has left, by the version of `<path>`, which every announcement
-//!   increments.
+//! * Children that are not named like members are neither counted nor waited for.
+//! * The multi that creates `ready` also writes to the node of every counted member, so a round
+//!   never opens with too few members. A member that missed the watch event can tell from its
+//!   node's version that it was admitted. A member that times out deletes its node only at version
+//!   0, and so learns whether it was counted.
+//! * A member enters as soon as it learns that `ready` was created, regardless of the current
+//!   children, because the others may already have left.
+//! * A member that joins an open round writes to `ready`, so every member older than the last write
+//!   to `ready` has entered. If there is no such member, `ready` was left behind by members that
+//!   all crashed. It then admits no members and is deleted.
+//! * The last member to leave deletes `ready` atomically with its own node, and only if no member
+//!   has entered since it listed the children.
+//! * Every round reuses the name `ready`, so each delete of it is fenced. The fence is the member's
+//!   own node or, after the member has left, the version of `<path>`, which is incremented whenever
+//!   a round opens.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -36,8 +41,9 @@ use crate::participant::Participant;
 
 const READY_NODE: &str = "ready";
 
-/// Lets members begin when all of them are there, and end when all of them have done their work. It uses the same nodes as Curator's
-/// `DistributedDoubleBarrier`.
+/// A barrier that makes a group of members start and finish a computation together.
+///
+/// It uses the same nodes as Curator's `DistributedDoubleBarrier`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -48,42 +54,46 @@ const READY_NODE: &str = "ready";
 ///
 /// let barrier = DistributedDoubleBarrier::new(&client, "/jobs/7", 2)?;
 /// let work = async || {
-///     let inside = barrier.enter().await?; // waits for the other one
-///     println!("both are here");
-///     inside.leave().await // waits until the other one leaves, too
+///     let guard = barrier.enter().await?; // waits for the other member to enter
+///     println!("both members have entered");
+///     guard.leave().await // waits for the other member to leave
 /// };
 /// tokio::try_join!(work(), work())?;
 /// # Ok(()) }
 /// ```
 ///
-/// All must agree on the number of members. Members beyond that number enter, too, while others are inside. When all have left, the
-/// path can be used again. Each [`enter`](Self::enter) is a member of its own, also within one process. Children that are not named by a
-/// UUID, as members are, do not count. A clone is the same instance.
+/// All members must use the same member count. Additional members are admitted while a round is in
+/// progress, and the path can be reused once all members have left. Each call to
+/// [`enter`](Self::enter) counts as a separate member, even within one process. Children whose
+/// names are not UUIDs are ignored. Clones refer to the same barrier.
 ///
-/// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node `<path>/ready`. If that member
-/// crashes, times out or is dropped instead, the node remains, as in Curator. The next member deletes
-/// it and is not admitted by it.
+/// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node
+/// `<path>/ready`. If that member crashes, times out or is dropped instead, the node remains, as it
+/// does in Curator. The stale node does not admit the next member, which deletes it.
 ///
-/// A slow member never deletes the `ready` of a later round that a member of this crate has opened.
-/// For that, opening a round rewrites the data of `<path>` unchanged. If Curator opens the round,
-/// or `<path>` is not writable, a delete that is already in flight can still remove its `ready`.
+/// A slow member never deletes the `ready` node of a later round that was opened by this crate. To
+/// guarantee this, opening a round rewrites the data of `<path>` unchanged, which increments its
+/// version. If Curator opens the round, or `<path>` is not writable, a delete that is already in
+/// flight can still remove the new `ready` node.
 ///
-/// For work in steps take a [`CyclicBarrier`](crate::CyclicBarrier): it needs fewer requests for each, and knows its members.
+/// For work with multiple steps, prefer [`CyclicBarrier`](crate::CyclicBarrier). It needs fewer
+/// requests per step and tracks membership between steps.
 #[derive(Clone, Debug)]
 #[doc(alias = "DoubleBarrier")]
 pub struct DistributedDoubleBarrier {
-    /// Waits for a connection for as long as it takes.
+    /// A client that retries indefinitely while disconnected.
     client: Client,
     path: ZPathBuf,
     members: usize,
 }
 
 impl DistributedDoubleBarrier {
-    /// The barrier at this path, for so many members. Nothing is sent.
+    /// Creates a barrier at `path` for the given number of members, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`InvalidArgument`](ErrorKind::InvalidArgument): there are to be none.
+    /// [`BadPath`](ErrorKind::BadPath) if the path is malformed, or
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if `members` is zero.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, members: u32) -> Result<Self, Error> {
         let path = path.into_path();
         let parsed = ZPathBuf::new(&*path);
@@ -100,21 +110,23 @@ impl DistributedDoubleBarrier {
         })
     }
 
-    /// The path below which the members have their nodes.
+    /// Returns the parent path of the member nodes.
     pub fn path(&self) -> ZPath<'_> {
         self.path.as_path()
     }
 
-    /// All who are there, first come first. [`is_holder`](Participant::is_holder) is whether it is inside, or about to be; the others wait for
-    /// `ready`.
+    /// Returns the current members, in arrival order.
+    ///
+    /// [`Participant::is_holder`] is `true` for members that have entered or are about to. The
+    /// others are waiting for the `ready` node.
     ///
     /// # Errors
     ///
-    /// As [`enter`](Self::enter).
+    /// Same as [`enter`](Self::enter).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
         let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
         let mut children = children.map_err(|error| Error::from_client(self.path(), error))?;
@@ -122,7 +134,10 @@ impl DistributedDoubleBarrier {
         children.retain(|name, _| is_member(name));
         let mut members: Vec<_> = children.into_iter().collect();
         members.sort_by_key(|(_, member)| member.stat.czxid);
-        let path = |name: &str| ZPathBuf::new(self.child_path(name)).expect("a server named it");
+        let path = |name: &str| {
+            ZPathBuf::new(self.child_path(name))
+                .expect("child names returned by the server are valid")
+        };
         let members = members.into_iter().enumerate();
         let participants = members.map(|(position, (name, member))| {
             let waits_for = (!is_open).then(|| path(READY_NODE));
@@ -131,15 +146,19 @@ impl DistributedDoubleBarrier {
         Ok(participants.collect())
     }
 
-    /// Waits until all members are there. After a lost session this waits on with a new node.
+    /// Enters the barrier, waiting until all members have arrived.
+    ///
+    /// If the session expires, this creates a new member node and keeps waiting.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// [`Closed`](ErrorKind::Closed) if the client is closed, or [`Request`](ErrorKind::Request) if
+    /// a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: this member does not count any more. If the others were let in just before, they do not wait for it.
+    /// Cancel safe. Dropping the future withdraws this member. If the round has just opened, the
+    /// other members continue without it.
     pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
         loop {
             if let Some(guard) = self.enter_with(&WaitTimeout::default()).await? {
@@ -148,16 +167,18 @@ impl DistributedDoubleBarrier {
         }
     }
 
-    /// The same for a limited time; `None` if not all are there by then, or if there is no connection. Then this member does not count
-    /// any more.
+    /// Enters the barrier, waiting at most `timeout` for all members to arrive.
+    ///
+    /// If members are still missing or the client is disconnected at the timeout, this withdraws
+    /// the member and returns `None`.
     ///
     /// # Errors
     ///
-    /// As [`enter`](Self::enter).
+    /// Same as [`enter`](Self::enter).
     ///
     /// # Cancellation
     ///
-    /// As [`enter`](Self::enter).
+    /// Cancel safe, like [`enter`](Self::enter).
     pub async fn enter_timeout(
         &self,
         timeout: Duration,
@@ -172,7 +193,7 @@ impl DistributedDoubleBarrier {
         let entering = async {
             loop {
                 match self.try_enter(deadline).await {
-                    // The node is gone, by itself or by somebody: begin again with another one.
+                    // The member node expired or was deleted. Retry with a new one.
                     Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
                     Err(error) if should_retry(&self.client, &error).await => {}
                     entered => return entered,
@@ -184,7 +205,7 @@ impl DistributedDoubleBarrier {
         entered.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
-    /// Enters with one node.
+    /// Attempts to enter with a single member node.
     async fn try_enter(
         &self,
         deadline: &WaitTimeout,
@@ -200,8 +221,8 @@ impl DistributedDoubleBarrier {
             watch,
             may_have_missed: false,
         };
-        // An announcement from before this member was there is not for it, unless `ready` is there still. Servers before 3.9 do not say
-        // when it was.
+        // A `ready` node created before this member's node admits it only if `ready` still exists.
+        // Servers before 3.9 send no zxid in watch events, so the order may be unknown.
         let czxid = node.stat().czxid;
         let mut maybe_ready = false;
         let mut has_entered = ready_watch.poll_created(&connection, |event| {
@@ -236,7 +257,7 @@ impl DistributedDoubleBarrier {
                 if self.try_open_round(&node).await? {
                     break;
                 }
-                // Where the answer was lost, the own node tells.
+                // If the reply was lost, the member node's version shows whether the round opened.
                 ready_watch.may_have_missed = true;
                 continue;
             }
@@ -248,7 +269,8 @@ impl DistributedDoubleBarrier {
                     if !node.delete_if_unmodified(&connection).await? {
                         break;
                     }
-                    // Members of Curator let others in without a look at their nodes.
+                    // Curator opens a round without writing to the member nodes, so the delete may
+                    // have succeeded even though this member was counted.
                     if ready_watch.poll_created(&connection, |_| true)? {
                         return Err(AttemptError::NodeGone);
                     }
@@ -267,7 +289,7 @@ impl DistributedDoubleBarrier {
         child_path(self.path(), name)
     }
 
-    /// Whether the others were let in together with this member.
+    /// Returns `true` if this member was counted when a round opened.
     async fn is_counted(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         match self.client.get_data(node.path()).send().await {
             Ok(node) => Ok(node.stat.version != 0),
@@ -276,7 +298,9 @@ impl DistributedDoubleBarrier {
         }
     }
 
-    /// Enters if the `ready` that is there lets this member in. If it lets nobody in, it is deleted. After false look again.
+    /// Attempts to enter through an existing `ready` node, deleting the node if it is stale.
+    ///
+    /// If this returns `false`, the caller must list the children again.
     async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         let children = read_children(&self.client, self.path()).await?;
         let Some(ready) = children.get(READY_NODE) else {
@@ -287,9 +311,13 @@ impl DistributedDoubleBarrier {
         }
         let own_node = children.get(node.name()).ok_or(AttemptError::NodeGone)?;
         let Some(entered_member) = find_entered_member(&children) else {
-            tracing::info!(path = %self.path, "members that have all died left `ready` behind: it is deleted");
+            tracing::info!(
+                path = %self.path,
+                "deleting stale `ready` node left behind by failed double barrier members"
+            );
             let mut multi = self.client.multi();
-            // An announcement that replaces `ready` writes to this member's node.
+            // Opening a new round writes to this member's node, so this check protects a newer
+            // `ready`.
             multi.check(node.path()).version(own_node.stat.version);
             let _ = multi
                 .delete(self.child_path(READY_NODE))
@@ -304,7 +332,10 @@ impl DistributedDoubleBarrier {
         check_committed(&self.client, multi.commit().await).await
     }
 
-    /// Lets all in; false if they are too few by now, if somebody else did, or if the answer was lost.
+    /// Attempts to open a round by creating `ready`.
+    ///
+    /// Returns `false` if too few members remain, another member opened the round first, or the
+    /// reply was lost.
     async fn try_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         let mut children = read_children(&self.client, self.path()).await?;
         let is_open = children.contains_key(READY_NODE);
@@ -334,7 +365,8 @@ impl DistributedDoubleBarrier {
             }
             multi.create(self.child_path(READY_NODE), self.client.default_data());
             let committed = multi.commit().await;
-            // An ACL or a schema may forbid writing to the path, which Curator never does.
+            // An ACL or schema may forbid writing to the parent, which Curator never does. In that
+            // case, retry without the write.
             let is_denied = committed.as_ref().is_err_and(|failed| {
                 let error = failed.error();
                 failed.failed_index() == Some(0) && !error.is_bad_version() && !error.is_no_node()
@@ -346,12 +378,14 @@ impl DistributedDoubleBarrier {
     }
 }
 
-/// Whether a child is a member: those of Curator and of kazoo have a UUID for a name, too.
+/// Returns `true` if `name` is a member node name. Curator and kazoo also name their members with
+/// UUIDs.
 fn is_member(name: &str) -> bool {
     Uuid::try_parse(name).is_ok()
 }
 
-/// A member that is inside: it is older than the last write to `ready`.
+/// Returns a member that has entered, that is, one whose node is older than the last write to
+/// `ready`.
 fn find_entered_member(children: &ChildMap) -> Option<&str> {
     let ready_mzxid = children.get(READY_NODE)?.stat.mzxid;
     let mut members = children.iter().filter(|(name, _)| is_member(name));
@@ -359,15 +393,17 @@ fn find_entered_member(children: &ChildMap) -> Option<&str> {
     entered_member.map(|(name, _)| name.as_str())
 }
 
-/// Tells of the creation of `ready`, also if it is gone again.
+/// A persistent watch that detects the creation of `ready`, even if the node has since been
+/// deleted.
 struct ReadyWatch {
     watch: PersistentWatch,
-    /// There may have been one that this watch did not tell of.
+    /// Whether `ready` may have been created without this watch reporting it.
     may_have_missed: bool,
 }
 
 impl ReadyWatch {
-    /// Whether it has come already, among the events that count.
+    /// Drains the buffered events, and returns `true` if any is a creation that `is_relevant`
+    /// accepts.
     fn poll_created(
         &mut self,
         connection: &ConnectionMonitor,
@@ -381,7 +417,7 @@ impl ReadyWatch {
         Ok(was_created)
     }
 
-    /// An event that has come already, or the end.
+    /// Returns a buffered event without waiting, or `Some(None)` if the watch has ended.
     fn try_next(&mut self) -> Option<Option<WatchedEvent>> {
         match pin!(self.watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(event) => Some(event),
@@ -389,7 +425,7 @@ impl ReadyWatch {
         }
     }
 
-    /// Waits for the next event.
+    /// Waits for the next event, and returns `true` if it reports the creation of `ready`.
     async fn next(&mut self, connection: &ConnectionMonitor) -> Result<bool, AttemptError> {
         let event = self.watch.next().await;
         self.is_created(event.as_ref(), connection)
@@ -413,9 +449,11 @@ impl ReadyWatch {
     }
 }
 
-/// A member that has entered a [`DistributedDoubleBarrier`]. Dropped, it leaves in the background, without waiting for the others.
+/// A guard for a member that has entered a [`DistributedDoubleBarrier`].
+///
+/// Dropping it leaves the barrier in the background, without waiting for the other members.
 #[derive(Debug)]
-#[must_use = "a member that is dropped leaves at once"]
+#[must_use = "dropping the guard leaves the barrier immediately"]
 pub struct DoubleBarrierGuard {
     barrier: DistributedDoubleBarrier,
     node: OwnedNode,
@@ -423,31 +461,37 @@ pub struct DoubleBarrierGuard {
 }
 
 impl DoubleBarrierGuard {
-    /// Leaves, and waits until all others who are inside now have left, too. Members that have died do not keep anybody.
+    /// Leaves the barrier, waiting until all other current members have left too.
+    ///
+    /// A crashed member stops blocking the others when its session expires.
     ///
     /// # Errors
     ///
-    /// * [`Lost`](ErrorKind::Lost): the session ended, or somebody deleted this member's node, before it left. The others did not
-    ///   wait for it.
-    /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`Lost`](ErrorKind::Lost) if the session ended or this member's node was deleted before it
+    ///   left. The other members did not wait for it.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: it has left, or leaves in the background. Whether the others have is not known then.
+    /// Cancel safe. If the future is dropped, this member still leaves in the background, but the
+    /// other members may not have left yet.
     pub async fn leave(self) -> Result<(), Error> {
         self.leave_with(&WaitTimeout::default()).await.map(drop)
     }
 
-    /// The same for a limited time; false if others are still inside then, or if there is no connection. This member has left all the
-    /// same.
+    /// Leaves the barrier, waiting at most `timeout` for the other members to leave.
+    ///
+    /// Returns `false` if other members remain or the client is disconnected at the timeout. This
+    /// member leaves either way.
     ///
     /// # Errors
     ///
-    /// As [`leave`](Self::leave).
+    /// Same as [`leave`](Self::leave).
     ///
     /// # Cancellation
     ///
-    /// As [`leave`](Self::leave).
+    /// Cancel safe, like [`leave`](Self::leave).
     pub async fn leave_timeout(self, timeout: Duration) -> Result<bool, Error> {
         self.leave_with(&WaitTimeout::new(timeout)).await
     }
@@ -464,8 +508,10 @@ impl DoubleBarrierGuard {
         })
     }
 
-    /// As Curator's members do, so that few are woken in vain: the first by name stays to the end and waits for the last one, the
-    /// others leave at once and wait for the first.
+    /// Leaves using Curator's protocol, which avoids the herd effect.
+    ///
+    /// The member with the lowest name leaves last and watches the highest. All other members
+    /// delete their nodes immediately and watch the lowest.
     async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
         let (client, own_name) = (&self.barrier.client, self.node.name());
         let (mut remaining, _) = self.list_members().await?;
@@ -487,7 +533,8 @@ impl DoubleBarrierGuard {
             } else {
                 last
             };
-            let node = ZPathBuf::new(self.barrier.child_path(awaited)).expect("a server named it");
+            let node = ZPathBuf::new(self.barrier.child_path(awaited))
+                .expect("child names returned by the server are valid");
             tokio::select! {
                 biased;
                 deleted = wait_until::node(client, node.as_path(), |node| node.is_none().then_some(())) => deleted?,
@@ -498,7 +545,8 @@ impl DoubleBarrierGuard {
                     return Ok(false);
                 }
             }
-            // Who comes from now on is not waited for: he may belong to the next use.
+            // Do not wait for members that arrived later, because they may belong to the next
+            // round.
             let (current, _) = self.list_members().await?;
             remaining.retain(|name| current.contains(name));
             if !has_left && !current.iter().any(|name| name == own_name) {
@@ -509,7 +557,7 @@ impl DoubleBarrierGuard {
         Ok(true)
     }
 
-    /// Returns the sorted names of the members, and the data version of the barrier's path.
+    /// Returns the sorted member names and the data version of the barrier's node.
     async fn list_members(&self) -> Result<(Vec<String>, i32), AttemptError> {
         let client = &self.barrier.client;
         let (mut names, round) = match client.get_children(self.barrier.path()).send().await {
@@ -531,12 +579,15 @@ impl DoubleBarrierGuard {
         }
     }
 
-    /// Leaves, if not before; whoever is the last one inside deletes `ready`, which lets in all who come while it is there.
+    /// Deletes this member's node, unless it has already left.
+    ///
+    /// The last member also deletes `ready`, which would otherwise admit every new member.
     async fn finish_leave(&self, has_left: bool) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
         let ready = self.barrier.child_path(READY_NODE);
         loop {
-            // First its version, then who is there: whoever enters in between changes the version.
+            // Read the version of `ready` before listing the members. A member that enters in
+            // between changes the version, so the delete fails.
             let version = match client.get_data(&ready).send().await {
                 Ok(ready) => Some(ready.stat.version),
                 Err(error) if error.is_no_node() => None,
@@ -563,7 +614,7 @@ impl DoubleBarrierGuard {
             return Ok(());
         }
         match self.node.delete(&self.connection).await {
-            // It went with `ready`, and the answer was lost.
+            // The node was deleted together with `ready` by a multi whose reply was lost.
             Err(AttemptError::NodeGone) => Ok(()),
             left => left,
         }

@@ -1,4 +1,4 @@
-//! Barriers: many clients go on at the same time.
+//! Distributed barriers, which block a group of clients and release them together.
 
 mod barrier;
 mod cyclic_barrier;
@@ -16,9 +16,12 @@ pub use cyclic_barrier::{CyclicBarrier, CyclicBarrierBuilder};
 pub use cyclic_member::{CyclicMember, PassedGeneration};
 pub use double_barrier::{DistributedDoubleBarrier, DoubleBarrierGuard};
 
-const NO_MEMBERS_MESSAGE: &str = "a barrier is for one member at least";
+const NO_MEMBERS_MESSAGE: &str = "a barrier requires at least one member";
 
-/// Whether a transaction was done; false if the nodes are not as they were, or if the answer was lost. Then they have to be read again.
+/// Returns `true` if the multi is known to have committed.
+///
+/// `false` means that it conflicted with a concurrent change, or hit a retryable error such as a
+/// lost reply. The caller must then read the nodes again.
 async fn check_committed<T>(
     client: &Client,
     committed: Result<T, MultiError>,
@@ -38,8 +41,10 @@ async fn check_committed<T>(
     Err(attempt_error)
 }
 
-/// Whether another attempt helps. After the answer of a server that takes no writes, waits for another server: to be cut off with a server
-/// is to be cut off.
+/// Returns `true` if the failed attempt should be retried.
+///
+/// A read-only server is partitioned from the quorum, so `NotReadOnly` is treated like a connection
+/// loss: this first waits for a writable server.
 async fn should_retry(client: &Client, attempt_error: &AttemptError) -> bool {
     let AttemptError::Request(error) = attempt_error else {
         return false;

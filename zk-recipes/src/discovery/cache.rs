@@ -1,4 +1,4 @@
-//! `ServiceCache`: the instances of a service, in memory and equal to the server's, and a stream of changes.
+//! `ServiceCache`: an in-memory view of a service's instances, with a stream of changes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,9 @@ use crate::kit::tree_cache::node::CachedNode;
 use crate::kit::tree_cache::tree::Tree;
 use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
-/// The instances of a service, in the memory of this process. From [`ServiceDiscovery::cache`](crate::ServiceDiscovery::cache).
+/// An in-memory cache of a service's instances.
+///
+/// Created by [`ServiceDiscovery::cache`](crate::ServiceDiscovery::cache).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -28,7 +30,7 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 ///
 /// let discovery = ServiceDiscovery::new(&client, "/services")?;
 /// let web = discovery.cache("web")?;
-/// web.wait_live().await?; // whoever is registered is there
+/// web.wait_live().await?; // wait for the initial load
 /// assert!(web.instances().is_empty());
 ///
 /// let mut changes = web.changes();
@@ -38,19 +40,19 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 ///         println!("{} is at {:?}", instance.id, instance.address);
 ///     }
 ///     for instance in &change.removed {
-///         println!("{} is gone", instance.id);
+///         println!("{} was removed", instance.id);
 ///     }
 /// #   if !change.instances.is_empty() { break; }
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// While the connection is lost it has whoever was there before, and [`state`](Self::state) says so. What changed meanwhile is there when the
-/// connection is back.
+/// While disconnected, the cache keeps the last known instances; use [`state`](Self::state) to
+/// detect this. It catches up on missed changes after reconnecting.
 ///
-/// A clone is the same cache. Dropping the last one, and the last stream of its changes, removes its watches. It is a handle of its client,
-/// which ends with the last of them.
-#[must_use = "a cache that is dropped ends"]
+/// Clones share the same cache. Its watches are removed once all clones and change streams are
+/// dropped. The cache holds a handle to the client, which keeps the client open.
+#[must_use = "dropping the cache stops it"]
 #[doc(alias = "ServiceCacheBuilder")]
 pub struct ServiceCache<T = Value> {
     tree_cache: TreeCache,
@@ -75,7 +77,7 @@ impl<T> fmt::Debug for ServiceCache<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
-    /// Needs a runtime.
+    /// Starts the cache. Must be called within a tokio runtime.
     pub(super) fn start(client: &Client, service: ZPathBuf) -> Self {
         let scope = CacheScope {
             path: service,
@@ -91,51 +93,56 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         }
     }
 
-    /// Whether it is equal to the server, at this moment.
+    /// Returns whether the cache is currently in sync with the server.
     pub fn state(&self) -> CacheState {
         self.tree_cache.watcher().state()
     }
 
-    /// Waits until everybody who is registered is there: at the start, and after a lost connection.
+    /// Waits until the cache has loaded all registered instances, initially or after a reconnect.
     ///
     /// # Errors
     ///
-    /// As [`CuratorCache::wait_live`](crate::CuratorCache::wait_live).
+    /// Same as [`CuratorCache::wait_live`](crate::CuratorCache::wait_live).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias("start", "startImmediate"))]
     pub async fn wait_live(&self) -> Result<(), Error> {
         self.tree_cache.watcher().wait_live().await
     }
 
-    /// Waits until it was live once.
+    /// Waits for the initial load to complete.
     pub(super) async fn wait_loaded(&self) -> Result<(), Error> {
         self.tree_cache.watcher().wait_loaded().await
     }
 
-    /// Waits until it has every change that was made before this was called, by whatever client.
+    /// Waits until the cache reflects every change that any client made before this call.
     ///
     /// # Errors
     ///
-    /// As [`wait_live`](Self::wait_live).
+    /// Same as [`wait_live`](Self::wait_live).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn sync(&self) -> Result<(), Error> {
         self.tree_cache.sync().await
     }
 
-    /// Who is there, in the order of their ids. This asks no server, and copies no instance.
+    /// Returns the cached instances, sorted by id.
+    ///
+    /// This does not contact the server, and the instances are shared rather than copied.
     #[doc(alias = "getInstances")]
     pub fn instances(&self) -> Instances<T> {
         self.with_view(|view| view.instances.clone())
     }
 
-    /// Nodes that hold no instance, or another payload than `T`, in the order of their names. They are left out everywhere else, and each has
-    /// a warning in the log.
+    /// Returns an error for each node that cannot be parsed as an instance with a payload of type
+    /// `T`.
+    ///
+    /// The errors are sorted by node name. All other methods skip these nodes, and a warning is
+    /// logged for each.
     pub fn invalid_instances(&self) -> Vec<Error> {
         self.with_view(|view| {
             let errors = view
@@ -146,16 +153,18 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         })
     }
 
-    /// Looks at what is there now.
+    /// Refreshes the view and calls `f` on it.
     fn with_view<R>(&self, f: impl FnOnce(&View<T>) -> R) -> R {
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
         view.refresh();
         f(&view)
     }
 
-    /// Follows the instances: a stream of one's own that yields all who are there first, and then who comes and goes, through lost connections
-    /// and sessions. Changes that follow each other quickly are told as one. An instance that was registered anew is told only if it says
-    /// something else than before.
+    /// Returns a new stream of changes to the service's instances.
+    ///
+    /// The first item lists all current instances. The stream continues across connection loss and
+    /// session expiry. Changes in quick succession are coalesced, and an instance that re-registers
+    /// is reported only if its data differs.
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> ServiceChanges<T> {
         let view = View::new(self.tree_cache.watcher());
@@ -170,17 +179,19 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     }
 }
 
-/// What is different in a service since the last time, and who is there now. The first one tells of all as added.
+/// The changes to a service's instances since the previous item of the stream.
+///
+/// The first item reports all instances as added.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ServiceChange<T = Value> {
-    /// Who was not there before.
+    /// The newly registered instances.
     pub added: Instances<T>,
-    /// Who is not there any more, as it was last.
+    /// The removed instances, with their last known data.
     pub removed: Instances<T>,
-    /// Who says something else, as it is now.
+    /// The updated instances, with their new data.
     pub changed: Instances<T>,
-    /// All who are there, in the order of their ids.
+    /// All current instances, sorted by id.
     pub instances: Instances<T>,
 }
 
@@ -199,20 +210,21 @@ impl<T> ServiceChange<T> {
     }
 }
 
-/// The changes of a [`ServiceCache`], one after the other. From [`ServiceCache::changes`]. They keep the cache, and end with its client: an
-/// error that says so is the last item.
+/// A stream of changes to a [`ServiceCache`], created by [`ServiceCache::changes`].
+///
+/// The stream keeps the cache running. When the client is closed, it yields a final error and ends.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct ServiceChanges<T = Value> {
     items: Unfold<Option<ChangesState<T>>, Result<ServiceChange<T>, Error>>,
 }
 
 stream! {
-    /// The next change, or why there are no more; `None` after that.
+    /// Waits for the next change. Returns `None` once the stream has ended; an error is always the
+    /// last item.
     for[T] ServiceChanges<T>, Result<ServiceChange<T>, Error>
 }
 
-/// What the reader of a stream was told.
 struct ChangesState<T> {
     view: View<T>,
     _tree_cache: TreeCache,
@@ -239,7 +251,7 @@ async fn next_change<T: DeserializeOwned>(
     }
 }
 
-/// The instances as somebody saw them last.
+/// The parsed instances as of the last refresh.
 struct View<T> {
     watcher: TreeCacheWatcher,
     last_tree: Tree,
@@ -247,7 +259,7 @@ struct View<T> {
     instances: Instances<T>,
 }
 
-/// A node that is not empty.
+/// A non-empty node and the result of parsing it.
 struct ParsedNode<T> {
     node: CachedNode,
     parsed: Result<Arc<ServiceInstance<T>>, Error>,
@@ -265,7 +277,8 @@ impl<T> View<T> {
 }
 
 impl<T: DeserializeOwned> View<T> {
-    /// Reads what is new, and says what is different for clients; and whether this is all that the server has.
+    /// Applies the latest tree snapshot and returns the resulting changes, and whether the cache is
+    /// live.
     fn refresh(&mut self) -> (ServiceChange<T>, bool) {
         let snapshot = self.watcher.snapshot();
         let TreeDiff {
@@ -274,7 +287,7 @@ impl<T: DeserializeOwned> View<T> {
         } = TreeDiff::between(&self.last_tree, &snapshot.tree);
         let mut change = ServiceChange::empty();
         let service = self.watcher.path().clone();
-        // The service's own node is in the tree, too.
+        // The tree also contains the service node itself.
         let is_instance = |node: &CachedNode| node.path() != service;
         let mut previous = BTreeMap::new();
         for node in deleted.into_iter().filter(is_instance) {
@@ -290,9 +303,9 @@ impl<T: DeserializeOwned> View<T> {
                 None => {
                     let parsed = instance::deserialize(service.as_path(), &name, node.data());
                     parsed.map(|parsed| {
-                        parsed
-                            .map(Arc::new)
-                            .inspect_err(|error| tracing::warn!(%error, "it is left out"))
+                        parsed.map(Arc::new).inspect_err(
+                            |error| tracing::warn!(%error, "skipping invalid service instance"),
+                        )
                     })
                 }
             };

@@ -1,12 +1,17 @@
-//! Which instances are left out for a while, because their clients had errors. Pure: time is an argument.
+//! Temporary exclusion of instances after reported errors.
+//!
+//! Pure logic: the caller passes in the current time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// When a [`ServiceProvider`](crate::ServiceProvider) leaves out an instance with which its clients had
-/// [errors](crate::ServiceProvider::note_error). By default that is after 2 errors, until 30 seconds after the first of them.
+/// The policy by which a [`ServiceProvider`](crate::ServiceProvider) marks instances as down.
+///
+/// The provider skips an instance after enough [reported
+/// errors](crate::ServiceProvider::note_error). By default, an instance is down after 2 errors,
+/// until 30 seconds after the first one.
 #[derive(Clone, Copy, Debug)]
 pub struct DownInstancePolicy {
     error_threshold: u32,
@@ -14,7 +19,10 @@ pub struct DownInstancePolicy {
 }
 
 impl DownInstancePolicy {
-    /// After so many errors, until this long after the first of them. Errors that are further apart do not count together.
+    /// Creates a policy that marks an instance as down after `error_threshold` errors.
+    ///
+    /// The error count resets, and the instance becomes available again, `timeout` after the first
+    /// error.
     pub fn new(error_threshold: u32, timeout: Duration) -> Self {
         Self {
             error_threshold,
@@ -29,7 +37,7 @@ impl Default for DownInstancePolicy {
     }
 }
 
-/// The errors of each registration: an id, and when it was made.
+/// Error counts, keyed by instance id and registration time.
 #[derive(Debug)]
 pub(super) struct DownInstances {
     policy: DownInstancePolicy,
@@ -70,8 +78,8 @@ impl DownInstances {
         window.count = window.count.saturating_add(1);
     }
 
-    /// The registrations that are left out now.
-    pub(super) fn now(&self, now: Instant) -> Vec<(&str, i64)> {
+    /// Returns the registrations that are down at `now`.
+    pub(super) fn down_at(&self, now: Instant) -> Vec<(&str, i64)> {
         let DownInstancePolicy {
             error_threshold,
             timeout,
@@ -97,23 +105,23 @@ mod tests {
         let (ada, ben) = (("ada", 1), ("ben", 1));
         down.record_error(ada, at(0));
         down.record_error(ben, at(1));
-        assert!(down.now(at(1)).is_empty());
+        assert!(down.down_at(at(1)).is_empty());
         down.record_error(ada, at(29));
-        assert_eq!(down.now(at(29)), [ada]);
-        // The same process, started again, is another registration.
-        assert!(!down.now(at(29)).contains(&("ada", 2)));
-        assert!(down.now(at(30)).is_empty());
-        // The first error of each is forgotten by now.
+        assert_eq!(down.down_at(at(29)), [ada]);
+        // A restarted process counts as a new registration.
+        assert!(!down.down_at(at(29)).contains(&("ada", 2)));
+        assert!(down.down_at(at(30)).is_empty());
+        // Both error windows have expired by now.
         down.record_error(ben, at(31));
         down.record_error(ada, at(31));
-        assert!(down.now(at(31)).is_empty());
+        assert!(down.down_at(at(31)).is_empty());
         assert_eq!(down.windows.len(), 2);
         down.record_error(ben, at(32));
-        assert_eq!(down.now(at(32)), [ben]);
-        // For good.
+        assert_eq!(down.down_at(at(32)), [ben]);
+        // With an infinite timeout, instances stay down forever.
         let mut down = DownInstances::new(DownInstancePolicy::new(1, Duration::MAX));
         down.record_error(ada, at(0));
         down.record_error(ben, at(1_000_000));
-        assert_eq!(down.now(at(2_000_000)), [ada, ben]);
+        assert_eq!(down.down_at(at(2_000_000)), [ada, ben]);
     }
 }

@@ -1,4 +1,4 @@
-//! `ServiceInstance`: one of the processes that offer a service, and the JSON that its node holds. Nothing is sent here.
+//! `ServiceInstance` and its JSON representation. Performs no I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,70 +13,82 @@ use super::uri_spec::UriSpec;
 use crate::error::{Error, ErrorKind};
 use crate::kit::children::child_path;
 
-/// One of the processes that offer a service. As JSON it is what Curator writes.
+/// A single instance of a service.
+///
+/// Serializes to the same JSON format as Curator's.
 ///
 /// ```
 /// use zk_recipes::ServiceInstance;
 ///
 /// let instance = ServiceInstance::<()>::builder("web").id("i-1").address("10.0.0.7").port(8080);
 /// let json = serde_json::to_string(&instance.build())?;
-/// assert!(json.starts_with(r#"{"name":"web","id":"i-1","address":"10.0.0.7","port":8080,"sslPort":null,"#));
+/// assert!(json.starts_with(
+///     r#"{"name":"web","id":"i-1","address":"10.0.0.7","port":8080,"sslPort":null,"#
+/// ));
 /// # Ok::<(), serde_json::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct ServiceInstance<T = Value> {
-    /// The service that it offers.
+    /// The name of the service.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
-    /// What no other instance of the service has.
+    /// The instance id, unique within the service.
     #[serde(default, deserialize_with = "or_default")]
     pub id: String,
-    /// Where it is: an IP address or the name of a host.
+    /// The IP address or host name.
     pub address: Option<String>,
-    /// Where it listens without encryption.
+    /// The plaintext port.
     pub port: Option<u16>,
-    /// Where it listens with TLS.
+    /// The TLS port.
     pub ssl_port: Option<u16>,
-    /// What else it tells.
+    /// Application-defined data.
     pub payload: Option<T>,
-    /// Milliseconds since 1970.
+    /// The registration time, in milliseconds since the Unix epoch.
     #[serde(
         rename = "registrationTimeUTC",
         default,
         deserialize_with = "or_default"
     )]
     registered_ms: i64,
-    /// How long it is registered.
+    /// The lifetime of the registration.
     #[serde(default, deserialize_with = "or_default")]
     pub service_type: ServiceType,
-    /// How clients address it; see [`uri`](Self::uri).
+    /// The template that [`uri`](Self::uri) expands.
     pub uri_spec: Option<UriSpec>,
-    /// False if it is registered, and clients are to leave it alone for now. Clients with a Curator before 4.0 cannot read an instance
-    /// that has this field, so it is written only if it is false.
+    /// Whether clients should use the instance. A disabled instance stays registered.
+    ///
+    /// Serialized only when `false`, because Curator versions before 4.0 cannot parse an instance
+    /// that has this field.
     #[serde(default = "yes", skip_serializing_if = "is_true")]
     #[doc(alias = "isEnabled")]
     pub enabled: bool,
 }
 
-/// How long an instance is registered.
+/// The lifetime of an instance's registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ServiceType {
-    /// Until its process unregisters it, or ends. That of a process that is killed is there until the session timeout is over.
+    /// Registered until the process unregisters it or exits. If the process is killed, the instance
+    /// remains until its session expires.
     #[default]
     Dynamic,
-    /// Until its process unregisters it, or drops the [`ServiceRegistration`](crate::ServiceRegistration). It stays if the process is killed.
+    /// Registered until the process unregisters it or drops the
+    /// [`ServiceRegistration`](crate::ServiceRegistration). The instance remains if the process is
+    /// killed.
     Static,
-    /// Until it is unregistered, whatever becomes of the process: for what is no client of ZooKeeper itself, such as a database.
+    /// Registered until explicitly unregistered, regardless of what happens to the process.
+    /// Intended for services that are not ZooKeeper clients themselves, such as a database.
     Permanent,
-    /// As `Dynamic`, with a number behind the id in the node's name. Java programs can have such instances, which are found here. They
-    /// cannot be registered: after a lost session one would be there twice.
+    /// Like `Dynamic`, but with a sequence number appended to the node name.
+    ///
+    /// This crate discovers such instances when Java programs register them. It cannot register
+    /// them, because re-registering after session expiry would create a duplicate.
     DynamicSequential,
 }
 
-/// Null is as good as nothing.
+/// Deserializes `null` as the default value.
 fn or_default<'de, D, V>(deserializer: D) -> Result<V, D::Error>
 where
     D: Deserializer<'de>,
@@ -94,7 +106,7 @@ fn is_true(value: &bool) -> bool {
 }
 
 impl<T> ServiceInstance<T> {
-    /// An instance of this service, of which everything else is said with the methods of the builder.
+    /// Returns a builder for an instance of the service `name`.
     pub fn builder(name: impl Into<String>) -> ServiceInstanceBuilder<T> {
         ServiceInstanceBuilder {
             instance: Self {
@@ -112,7 +124,7 @@ impl<T> ServiceInstance<T> {
         }
     }
 
-    /// When it was made, by the clock of its host.
+    /// Returns the registration time, according to the clock of the instance's host.
     #[doc(alias("getRegistrationTimeUTC", "registrationTimeUTC"))]
     pub fn registration_time(&self) -> SystemTime {
         let (start, since) = (
@@ -123,22 +135,24 @@ impl<T> ServiceInstance<T> {
             true => start.checked_sub(since),
             false => start.checked_add(since),
         };
-        // Others can write what is no time on this system.
+        // Other clients may write timestamps that this platform's `SystemTime` cannot represent.
         time.unwrap_or(start)
     }
 
-    /// Which of the registrations with this id it is: a process that starts again makes another one.
+    /// Returns a key that identifies this registration. A restarted process gets a new key even if
+    /// it reuses the id.
     pub(super) fn registration_key(&self) -> (&str, i64) {
         (&self.id, self.registered_ms)
     }
 
-    /// How to address it, if it says that with a [`UriSpec`].
+    /// Returns the instance's URI, or `None` if it has no [`UriSpec`].
     ///
     /// ```
     /// use zk_recipes::{ServiceInstance, UriSpec};
     ///
     /// let instance = ServiceInstance::<()>::builder("web").address("10.0.0.7").ssl_port(8443);
-    /// let instance = instance.uri_spec(UriSpec::new("{scheme}://{address}:{ssl-port}/api")?).build();
+    /// let spec = UriSpec::new("{scheme}://{address}:{ssl-port}/api")?;
+    /// let instance = instance.uri_spec(spec).build();
     /// assert_eq!(instance.uri().as_deref(), Some("https://10.0.0.7:8443/api"));
     /// # Ok::<(), zk_recipes::Error>(())
     /// ```
@@ -147,13 +161,14 @@ impl<T> ServiceInstance<T> {
         self.uri_with(|_| None)
     }
 
-    /// The same with values for variables of one's own. They come before those that the instance has.
+    /// Like [`uri`](Self::uri), but with custom variables, which take precedence over the built-in
+    /// ones.
     pub fn uri_with(&self, value: impl Fn(&str) -> Option<String>) -> Option<String> {
         let spec = self.uri_spec.as_ref()?;
         Some(spec.expand(|name| value(name).or_else(|| self.variable(name))))
     }
 
-    /// What a variable stands for.
+    /// Returns the value of a built-in URI variable.
     fn variable(&self, name: &str) -> Option<String> {
         let number = |number: Option<u16>| number.map(|number| number.to_string());
         match name {
@@ -202,85 +217,89 @@ fn to_epoch_millis(time: SystemTime) -> i64 {
     }
 }
 
-/// A [`ServiceInstance`] being described. From [`ServiceInstance::builder`].
+/// A builder for a [`ServiceInstance`], created by [`ServiceInstance::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is made before build()"]
+#[must_use = "builders do nothing unless you call `build`"]
 pub struct ServiceInstanceBuilder<T = Value> {
     instance: ServiceInstance<T>,
 }
 
 impl<T> ServiceInstanceBuilder<T> {
-    /// What no other instance of the service has. Without it that is a random UUID. If the same process has the same id when it is started
-    /// again, its instance takes the place of the one before, and clients see no gap.
+    /// Sets the instance id, which must be unique within the service. Defaults to a random UUID.
+    ///
+    /// If a process restarts with the same id, the new instance replaces the old one and clients
+    /// see no gap.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.instance.id = id.into();
         self
     }
 
-    /// An IP address or the name of a host. Without it that of this host is registered.
+    /// Sets the IP address or host name. Defaults to this host's address when the instance is
+    /// registered.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.instance.address = Some(address.into());
         self
     }
 
-    /// Where it listens without encryption.
+    /// Sets the plaintext port.
     pub fn port(mut self, port: u16) -> Self {
         self.instance.port = Some(port);
         self
     }
 
-    /// Where it listens with TLS.
+    /// Sets the TLS port.
     #[doc(alias = "sslPort")]
     pub fn ssl_port(mut self, port: u16) -> Self {
         self.instance.ssl_port = Some(port);
         self
     }
 
-    /// What else it tells.
+    /// Sets the application-defined payload.
     pub fn payload(mut self, payload: T) -> Self {
         self.instance.payload = Some(payload);
         self
     }
 
-    /// How long it is registered. Without it that is as long as its process lives.
+    /// Sets the lifetime of the registration. Defaults to [`ServiceType::Dynamic`].
     #[doc(alias = "serviceType")]
     pub fn service_type(mut self, service_type: ServiceType) -> Self {
         self.instance.service_type = service_type;
         self
     }
 
-    /// How clients address it.
+    /// Sets the template for the instance's URI.
     #[doc(alias = "uriSpec")]
     pub fn uri_spec(mut self, spec: UriSpec) -> Self {
         self.instance.uri_spec = Some(spec);
         self
     }
 
-    /// Registers it, and lets clients leave it alone for now.
+    /// Marks the instance as disabled, so that it is registered but clients do not use it.
     #[doc(alias = "enabled")]
     pub fn disabled(mut self) -> Self {
         self.instance.enabled = false;
         self
     }
 
-    /// When it was made. Without this that is now.
+    /// Sets the registration time. Defaults to the current time.
     #[doc(alias = "registrationTimeUTC")]
     pub fn registration_time(mut self, time: SystemTime) -> Self {
         self.instance.registered_ms = to_epoch_millis(time);
         self
     }
 
-    /// The instance.
+    /// Builds the instance.
     pub fn build(self) -> ServiceInstance<T> {
         self.instance
     }
 }
 
-/// What Java writes where JSON does not say which class a value has: the name of the class, and the value.
+/// A `[class name, value]` pair, which Java writes when the JSON value alone does not determine the
+/// class.
 #[derive(Deserialize)]
 struct ClassTagged<T>(String, T);
 
-/// What the node of an instance holds; `None` if that is nothing.
+/// Parses the data of an instance node. Returns `None` if the data is empty.
 pub(super) fn deserialize<T: DeserializeOwned>(
     service: ZPath<'_>,
     id: &str,
@@ -297,7 +316,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(
     });
     Some(match parsed {
         Ok(mut instance) => {
-            // Old versions may have left them out.
+            // Older versions may omit the name and id.
             if instance.name.is_empty() {
                 instance.name = service.name().unwrap_or_default().to_owned();
             }
@@ -307,7 +326,10 @@ pub(super) fn deserialize<T: DeserializeOwned>(
             Ok(instance)
         }
         Err(error) => {
-            let reason = format!("{error}; read it with the payload it has, or register it anew");
+            let reason = format!(
+                "{error}; use the payload type that the instance was registered with, or \
+                 re-register it"
+            );
             Err(Error::new(
                 child_path(service, id),
                 ErrorKind::Deserialize(reason.into()),
@@ -316,7 +338,6 @@ pub(super) fn deserialize<T: DeserializeOwned>(
     })
 }
 
-/// What its node holds.
 pub(super) fn serialize<T: Serialize>(
     path: ZPath<'_>,
     instance: &ServiceInstance<T>,
@@ -334,13 +355,13 @@ mod tests {
 
     use super::*;
 
-    /// As Curator 5.4.0 has written them.
+    /// Sample output from Curator 5.4.0.
     const FULL: &str = r#"{"name":"web","id":"i-1","address":"10.0.0.1","port":8080,"sslPort":8443,"payload":"hello","registrationTimeUTC":1700000000000,"serviceType":"DYNAMIC","uriSpec":{"parts":[{"value":"scheme","variable":true},{"value":"://","variable":false},{"value":"address","variable":true},{"value":":","variable":false},{"value":"port","variable":true},{"value":"/x","variable":false}]}}"#;
     const SHORT: &str = r#"{"name":"n2","id":"i-2","address":"127.0.0.1","port":null,"sslPort":null,"payload":null,"registrationTimeUTC":1,"serviceType":"DYNAMIC","uriSpec":null}"#;
 
     fn parse<T: DeserializeOwned>(data: &str) -> Result<ServiceInstance<T>, Error> {
         let service = ZPath::new("/services/web").unwrap();
-        deserialize(service, "i-7", data.as_bytes()).expect("it is not empty")
+        deserialize(service, "i-7", data.as_bytes()).expect("test data is not empty")
     }
 
     fn time(ms: u64) -> SystemTime {
@@ -368,17 +389,17 @@ mod tests {
             .build();
         assert_eq!(serde_json::to_string(&short).unwrap(), SHORT);
         assert_eq!(parse::<()>(SHORT).unwrap(), short);
-        // With any payload, too.
+        // An untyped payload round-trips as well.
         for data in [FULL, SHORT] {
             let any = parse::<Value>(data).unwrap();
             assert_eq!(serde_json::to_string(&any).unwrap(), data);
         }
     }
 
-    /// CURATOR-394: older clients do not know the field.
+    /// CURATOR-394: older clients reject the `enabled` field.
     #[test]
     fn curator_394_enabled_is_serialized_only_when_false() {
-        // As Curator writes both with `compatibleSerializationMode` off.
+        // Curator's output with `compatibleSerializationMode` disabled.
         let with = |enabled| {
             let end = format!(r#","enabled":{enabled}}}"#);
             [FULL.strip_suffix('}').unwrap(), &end].concat()
@@ -425,7 +446,7 @@ mod tests {
         weight: u8,
     }
 
-    /// The forms are those that Curator has written for an object, a `Boxed` and an `ArrayList`.
+    /// Uses the payloads that Curator wrote for an object, a boxed primitive and an `ArrayList`.
     #[test]
     fn class_tagged_java_payloads_round_trip() {
         let with = |payload: &str| FULL.replace(r#""hello""#, payload);

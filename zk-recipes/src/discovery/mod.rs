@@ -1,26 +1,32 @@
-//! Service discovery: which processes offer a service, and where. The nodes and their JSON are those of Curator's x-discovery.
+//! Service discovery, compatible with the node layout and JSON format of Curator's x-discovery.
 //!
 //! ```text
-//! /services              the base path, which all programs agree on
-//! ├── web                a service; it goes away some time after its last instance
-//! │   ├── i-1            an instance: its address, its ports and its payload, as JSON
+//! /services              the base path, shared by all programs
+//! ├── web                a service, deleted some time after its last instance
+//! │   ├── i-1            an instance: address, ports and payload as JSON
 //! │   └── i-2
 //! └── mail
 //! ```
 //!
-//! | question | file |
-//! |---|---|
-//! | What is an instance, and how is it written? | [`instance`], [`uri_spec`] |
-//! | Is the node of an instance there for as long as its process wants it? | [`registration`], on a [`managed_node`](crate::kit::managed_node) |
-//! | Which instances are there? | [`ServiceDiscovery`] asks a server; [`cache`] has them in memory, from a [`tree_cache`](crate::kit::tree_cache) |
-//! | Which of them does a client take? | [`provider`], by a [`strategy`]; [`down`] says which ones to leave out for a while |
+//! The modules are:
 //!
-//! What holds:
+//! * [`instance`] and [`uri_spec`] define instances and their serialized form.
+//! * [`registration`] keeps an instance registered, using a
+//!   [`managed_node`](crate::kit::managed_node).
+//! * [`cache`] keeps a service's instances in memory, using a
+//!   [`tree_cache`](crate::kit::tree_cache). [`ServiceDiscovery`] queries the server directly
+//!   instead.
+//! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
+//!   failing instances.
 //!
-//! * A lost connection changes nothing that others see. After a lost session the instance is registered again, with what it said last.
-//! * Whoever looks is told of an instance that was registered anew only if it says something else.
-//! * A node that holds no instance hides no other one.
-//! * What Java writes is read, whichever version of Curator it has, and Java reads what is written here.
+//! They provide these guarantees:
+//!
+//! * A connection loss is invisible to other clients. After a session expiry, the instance is
+//!   registered again with its latest data.
+//! * Subscribers are notified of a re-registered instance only if its data has changed.
+//! * An invalid instance node does not hide the valid ones.
+//! * This crate reads instances written by any version of Curator, and Curator reads instances
+//!   written by this crate.
 
 mod cache;
 mod down;
@@ -50,7 +56,7 @@ use crate::kit::children::read_readable_children;
 use crate::kit::client_views::with_bounded_retry;
 use crate::nodes::{validate_child_path, validate_path};
 
-/// Which processes offer which service, and where. Each of them registers an instance; clients look for one.
+/// A service registry, in which servers register their instances and clients look them up.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -61,23 +67,24 @@ use crate::nodes::{validate_child_path, validate_path};
 ///
 /// let discovery = ServiceDiscovery::new(&client, "/services")?;
 ///
-/// // The process that offers the service. Without an id it has a random one.
-/// let here = ServiceInstance::builder("web").address("10.0.0.7").port(8080);
-/// let registration = discovery.register(here.build())?;
+/// // In the server. The instance id defaults to a random one.
+/// let builder = ServiceInstance::builder("web").address("10.0.0.7").port(8080);
+/// let registration = discovery.register(builder.build())?;
 /// registration.wait_created().await?;
 ///
-/// // A client.
+/// // In a client.
 /// let web = discovery.provider("web").start()?;
-/// let instance = web.instance().await?.ok_or("nobody offers it")?;
+/// let instance = web.instance().await?.ok_or("no instance available")?;
 /// assert_eq!((instance.address.as_deref(), instance.port), (Some("10.0.0.7"), Some(8080)));
 ///
 /// registration.unregister().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// What else an instance tells is its payload, of any type that serde can write as JSON: see [`with_payload`](Self::with_payload).
+/// An instance can also carry a payload of any type that serde can serialize to JSON. See
+/// [`with_payload`](Self::with_payload).
 ///
-/// A clone is the same instance. Nothing is kept here.
+/// This handle caches nothing, and clones refer to the same registry.
 #[derive(Debug)]
 #[doc(alias("ServiceDiscoveryBuilder", "x-discovery"))]
 pub struct ServiceDiscovery<T = Value> {
@@ -93,11 +100,11 @@ impl<T> Clone for ServiceDiscovery<T> {
 }
 
 impl ServiceDiscovery {
-    /// The services below this path. Nothing is sent.
+    /// Creates a handle to the registry under `base`, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     #[doc(alias = "basePath")]
     pub fn new<'p>(client: &Client, base: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
@@ -109,7 +116,9 @@ impl ServiceDiscovery {
 }
 
 impl<T> ServiceDiscovery<T> {
-    /// The same services, whose instances have a payload of this type. Without it the payload is whatever JSON there is.
+    /// Returns a handle to the same registry with the payload type `P`.
+    ///
+    /// The default payload type accepts any JSON value.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -119,7 +128,7 @@ impl<T> ServiceDiscovery<T> {
     /// use serde::{Deserialize, Serialize};
     /// use zk_recipes::{ServiceDiscovery, ServiceInstance};
     ///
-    /// // Java programs have a class for it. They are told its name, and what is read has it, too.
+    /// // Java needs the payload's class name in `@class`, and writes the same field itself.
     /// #[derive(Serialize, Deserialize)]
     /// #[serde(tag = "@class", rename = "com.example.Details")]
     /// struct Details {
@@ -128,16 +137,18 @@ impl<T> ServiceDiscovery<T> {
     ///
     /// let discovery = ServiceDiscovery::new(&client, "/services")?.with_payload::<Details>();
     /// let version = "1.2".to_owned();
-    /// let here = ServiceInstance::builder("web").id("i-1").payload(Details { version });
-    /// let registration = discovery.register(here.build())?;
+    /// let builder = ServiceInstance::builder("web").id("i-1").payload(Details { version });
+    /// let registration = discovery.register(builder.build())?;
     /// registration.wait_created().await?;
-    /// let found = discovery.instance("web", "i-1").await?.ok_or("nobody")?;
+    /// let found = discovery.instance("web", "i-1").await?.ok_or("instance not found")?;
     /// assert_eq!(found.payload.ok_or("no payload")?.version, "1.2");
     /// # Ok(()) }
     /// ```
     ///
-    /// Java needs the name of a class for whatever is no text, boolean, double or number of 32 bits. For those that are no object it is
-    /// written in front: `("java.lang.Long", 5_i64)`. Both forms are read without that, as the value alone.
+    /// Java needs a class name for any payload other than a string, boolean, double or 32-bit
+    /// integer. If the payload is not a JSON object, write it as a pair with the class name first,
+    /// such as `("java.lang.Long", 5_i64)`. Both forms can be read back as the plain value, without
+    /// the class name.
     #[doc(alias("payloadClass", "JsonInstanceSerializer"))]
     pub fn with_payload<P>(&self) -> ServiceDiscovery<P> {
         ServiceDiscovery {
@@ -147,20 +158,24 @@ impl<T> ServiceDiscovery<T> {
         }
     }
 
-    /// The path below which the services are.
+    /// Returns the registry's base path.
     pub fn path(&self) -> ZPath<'_> {
         self.base.as_path()
     }
 
-    /// The names of all services, in their order. One may be there without an instance: its node goes away some time after the last one.
+    /// Returns the names of all services, sorted.
+    ///
+    /// A listed service may have no instances, because its node is deleted only some time after the
+    /// last instance is removed.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](crate::ErrorKind::Request) if the request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "queryForNames")]
     pub async fn names(&self) -> Result<Vec<String>, Error> {
         match with_bounded_retry(&self.client)
@@ -180,23 +195,28 @@ impl<T> ServiceDiscovery<T> {
 }
 
 impl<T: Serialize> ServiceDiscovery<T> {
-    /// Registers an instance, and keeps it registered. Returns at once; [`wait_created`](ServiceRegistration::wait_created) waits until others can
-    /// see it.
+    /// Registers an instance and keeps it registered.
     ///
-    /// An instance without an address gets that of this host, which is the client's [`default_data`](Client::default_data).
+    /// This returns immediately. Use [`wait_created`](ServiceRegistration::wait_created) to wait
+    /// until other clients can see the instance.
+    ///
+    /// If the instance has no address, it gets the local host's address from the client's
+    /// [`default_data`](Client::default_data).
     ///
     /// # Errors
     ///
-    /// Nothing was sent.
+    /// No request is sent if this fails.
     ///
-    /// * [`BadName`](crate::ErrorKind::BadName): the name of the service or the id has a slash.
-    /// * [`BadPath`](crate::ErrorKind::BadPath): one of them is empty, or cannot be the name of a node.
-    /// * [`Serialize`](crate::ErrorKind::Serialize): the payload cannot be written as JSON, or the instance is
-    ///   [`DynamicSequential`](ServiceType::DynamicSequential).
+    /// * [`BadName`](crate::ErrorKind::BadName) if the service name or instance id contains a
+    ///   slash.
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if either is empty or otherwise not a valid node
+    ///   name.
+    /// * [`Serialize`](crate::ErrorKind::Serialize) if the payload cannot be serialized to JSON, or
+    ///   the service type is [`DynamicSequential`](ServiceType::DynamicSequential).
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with timers enabled.
     #[doc(alias("registerService", "thisInstance"))]
     pub fn register(&self, instance: ServiceInstance<T>) -> Result<ServiceRegistration<T>, Error> {
         let service = validate_child_path(self.path(), &instance.name)?;
@@ -206,20 +226,25 @@ impl<T: Serialize> ServiceDiscovery<T> {
 }
 
 impl<T: DeserializeOwned> ServiceDiscovery<T> {
-    /// The instances of a service, in the order of their ids; none if nobody offers it. Asks a server each time: a [`cache`](Self::cache)
-    /// does not.
+    /// Returns the registered instances of a service, sorted by id.
     ///
-    /// A node that holds no instance, or another payload, or that this client may not read, is left out, with a warning in the log. [`instance`](Self::instance) says what is
-    /// wrong with it.
+    /// The list is empty if the service has no instances. Every call queries the server, so use a
+    /// [`cache`](Self::cache) for frequent lookups.
+    ///
+    /// A node is skipped with a logged warning if it is not a valid instance, has a different
+    /// payload type, or is not readable by this client. Call [`instance`](Self::instance) to get
+    /// the error for such a node.
     ///
     /// # Errors
     ///
-    /// [`BadName`](crate::ErrorKind::BadName), [`BadPath`](crate::ErrorKind::BadPath): the name cannot be that of a node.
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+    /// * [`BadName`](crate::ErrorKind::BadName) or [`BadPath`](crate::ErrorKind::BadPath) if `name`
+    ///   is not a valid node name.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "queryForInstances")]
     pub async fn instances(&self, name: &str) -> Result<Vec<ServiceInstance<T>>, Error> {
         let service = validate_child_path(self.path(), name)?;
@@ -229,21 +254,22 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
         let instances = nodes.iter().filter_map(|(id, node)| {
             let parsed = instance::deserialize(service.as_path(), id, &node.data)?;
             parsed
-                .inspect_err(|error| tracing::warn!(%error, "it is left out"))
+                .inspect_err(|error| tracing::warn!(%error, "skipping invalid service instance"))
                 .ok()
         });
         Ok(instances.collect())
     }
 
-    /// One instance; `None` if it is not registered.
+    /// Returns the service instance with the given id, or `None` if it is not registered.
     ///
     /// # Errors
     ///
-    /// As [`instances`](Self::instances), and [`Deserialize`](crate::ErrorKind::Deserialize): the node holds no instance, or another payload.
+    /// Same as [`instances`](Self::instances), plus [`Deserialize`](crate::ErrorKind::Deserialize)
+    /// if the node is not a valid instance or has a different payload type.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "queryForInstance")]
     pub async fn instance(
         &self,
@@ -265,27 +291,28 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
-    /// Keeps the instances of a service in memory from now on, and tells of changes.
+    /// Starts a cache that keeps a service's instances in memory and reports changes.
     ///
     /// # Errors
     ///
-    /// [`BadName`](crate::ErrorKind::BadName), [`BadPath`](crate::ErrorKind::BadPath): the name cannot be that of a node.
+    /// [`BadName`](crate::ErrorKind::BadName) or [`BadPath`](crate::ErrorKind::BadPath) if `name`
+    /// is not a valid node name.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with timers enabled.
     #[doc(alias = "serviceCacheBuilder")]
     pub fn cache(&self, name: &str) -> Result<ServiceCache<T>, Error> {
         let service = validate_child_path(self.path(), name)?;
         Ok(ServiceCache::start(&self.client, service))
     }
 
-    /// Describes how a client chooses among the instances of a service.
+    /// Returns a builder for a [`ServiceProvider`], which selects among a service's instances.
     #[doc(alias = "serviceProviderBuilder")]
     pub fn provider(&self, name: &str) -> ServiceProviderBuilder<T> {
         ServiceProviderBuilder::new(self.clone(), name)
     }
 }
 
-/// Instances as those who look have them.
+/// A list of instances, as shared with callers of caches and providers.
 type Instances<T> = Vec<Arc<ServiceInstance<T>>>;

@@ -1,4 +1,4 @@
-//! `ServiceProvider`: one instance of a service at a time, for whoever wants to use it.
+//! `ServiceProvider`: client-side load balancing across a service's instances.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,9 @@ use crate::error::Error;
 
 type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 
-/// Gives a client an instance of a service, another one each time. From [`ServiceDiscovery::provider`].
+/// A load balancer that picks an instance of a service for each call.
+///
+/// Created by [`ServiceDiscovery::provider`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -24,29 +26,31 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 /// # async fn call(_: &zk_recipes::ServiceInstance) -> std::io::Result<()> { Ok(()) }
 /// use zk_recipes::ServiceDiscovery;
 ///
-/// // Once in a program.
+/// // Create the provider once.
 /// let web = ServiceDiscovery::new(&client, "/services")?.provider("web").start()?;
 ///
-/// // For each call.
+/// // Pick an instance for each call.
 /// if let Some(instance) = web.instance().await? {
 ///     if call(&instance).await.is_err() {
-///         web.note_error(&instance); // after two of them it is left out for a while
+///         web.note_error(&instance); // two errors mark the instance as down for a while
 ///     }
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// Ask for an instance each time, and do not keep it: it may be gone a moment later. A client that cannot reach one says so with
-/// [`note_error`](Self::note_error), because servers take a process that was killed for alive until its session timeout is over.
+/// Get a fresh instance for each call instead of storing one, since it can disappear at any time.
+/// Report unreachable instances with [`note_error`](Self::note_error), because a killed process
+/// stays registered until its session expires.
 ///
-/// A clone is the same provider. It has a [`ServiceCache`], and asks no server for an instance.
-#[must_use = "a provider that is dropped ends"]
+/// Clones share the same provider. Instances come from a [`ServiceCache`], so picking one does not
+/// contact the server.
+#[must_use = "dropping the provider stops it"]
 pub struct ServiceProvider<T = Value> {
     cache: ServiceCache<T>,
     selector: Arc<Selector<T>>,
 }
 
-/// Who is chosen.
+/// The selection state shared by all clones of a provider.
 struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
@@ -71,18 +75,20 @@ impl<T> fmt::Debug for ServiceProvider<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
-    /// An instance to use now; `None` if there is none, or all are left out. The first call waits until it is known who is there; after that
-    /// nothing is waited for, also while the connection is lost.
+    /// Picks an instance, or returns `None` if none is available.
+    ///
+    /// The first call waits for the cache's initial load. Later calls return immediately, even
+    /// while disconnected.
     ///
     /// # Errors
     ///
-    /// * [`Request`](crate::ErrorKind::Request): a server refuses to say who is there, and it was never known. It is asked again, less and
-    ///   less often.
-    /// * [`Closed`](crate::ErrorKind::Closed).
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the initial load. The cache
+    ///   keeps retrying with backoff.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getInstance")]
     pub async fn instance(&self) -> Result<Option<Arc<ServiceInstance<T>>>, Error> {
         let available = self.instances().await?;
@@ -92,22 +98,22 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         })
     }
 
-    /// All of which [`instance`](Self::instance) chooses one, in the order of their ids.
+    /// Returns all instances that [`instance`](Self::instance) can pick from, sorted by id.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// Same as [`instance`](Self::instance).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getAllInstances")]
     pub async fn instances(&self) -> Result<Instances<T>, Error> {
         self.cache.wait_loaded().await?;
         let mut instances = self.cache.instances();
         {
             let down = self.lock_down_instances();
-            let down = down.now(Instant::now());
+            let down = down.down_at(Instant::now());
             instances.retain(|instance| {
                 instance.enabled && !down.contains(&instance.registration_key())
             });
@@ -117,7 +123,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         Ok(instances)
     }
 
-    /// Notes that an instance could not be used. See [`DownInstancePolicy`].
+    /// Reports a failed call to `instance`. See [`DownInstancePolicy`].
     #[doc(alias = "noteError")]
     pub fn note_error(&self, instance: &ServiceInstance<T>) {
         self.lock_down_instances()
@@ -129,14 +135,14 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         down.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All who are registered, also those that are left out; and who comes and goes.
+    /// Returns the underlying cache, which also contains disabled, down and filtered instances.
     pub fn cache(&self) -> &ServiceCache<T> {
         &self.cache
     }
 }
 
-/// A [`ServiceProvider`] being described. From [`ServiceDiscovery::provider`].
-#[must_use = "nothing is read before start()"]
+/// A builder for a [`ServiceProvider`], created by [`ServiceDiscovery::provider`].
+#[must_use = "builders do nothing unless you call `start`"]
 pub struct ServiceProviderBuilder<T = Value> {
     discovery: ServiceDiscovery<T>,
     name: String,
@@ -165,14 +171,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
         }
     }
 
-    /// Who is chosen. Without it each instance has its turn.
+    /// Sets the strategy for picking an instance. Defaults to round robin.
     #[doc(alias = "providerStrategy")]
     pub fn strategy(mut self, strategy: impl ProviderStrategy<T> + 'static) -> Self {
         self.strategy = Box::new(strategy);
         self
     }
 
-    /// Chooses only among instances for which this is true: those of a zone, for example. All filters have to agree.
+    /// Restricts the provider to instances that match `predicate`, such as those in one zone.
+    ///
+    /// If there are several filters, an instance must pass all of them.
     #[doc(alias("additionalFilter", "InstanceFilter"))]
     pub fn filter(
         mut self,
@@ -182,22 +190,22 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
         self
     }
 
-    /// When an instance with which clients had errors is left out.
+    /// Sets the policy for skipping instances after reported errors.
     #[doc(alias = "downInstancePolicy")]
     pub fn down_instance_policy(mut self, policy: DownInstancePolicy) -> Self {
         self.policy = policy;
         self
     }
 
-    /// Begins to follow the service. Returns at once.
+    /// Starts the provider without waiting for the initial load.
     ///
     /// # Errors
     ///
-    /// As [`ServiceDiscovery::cache`].
+    /// Same as [`ServiceDiscovery::cache`].
     ///
     /// # Panics
     ///
-    /// As there.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     #[doc(alias = "build")]
     pub fn start(self) -> Result<ServiceProvider<T>, Error> {
         Ok(ServiceProvider {

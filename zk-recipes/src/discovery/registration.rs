@@ -1,4 +1,4 @@
-//! `ServiceRegistration`: an instance that is registered for as long as somebody wants that.
+//! `ServiceRegistration`: a handle that keeps a service instance registered.
 
 use std::marker::PhantomData;
 
@@ -11,16 +11,20 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::nodes::NodeStateChanges;
 
-/// An instance that is registered. From [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
+/// A handle that keeps a service instance registered.
 ///
-/// Its node is kept as a [`PersistentNode`](crate::PersistentNode) is. A lost connection changes nothing that clients see. After a lost
-/// session the instance is registered again, with what it said last. Of two live processes with one id, the one that came later is
-/// registered; the other one is again when that is gone.
+/// Created by [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
 ///
-/// Dropping this unregisters the instance in the background, unless it is [permanent](ServiceType::Permanent). It is a handle of its client,
-/// which ends with the last of them.
+/// The instance's node is maintained like a [`PersistentNode`](crate::PersistentNode). Connection
+/// loss is invisible to other clients, and after session expiry the instance is re-registered with
+/// its latest data. If two live processes use the same id, the later one wins; the earlier one
+/// re-registers once that node is gone.
+///
+/// Dropping the handle unregisters the instance in the background, unless it is
+/// [permanent](ServiceType::Permanent). The registration holds a handle to the client, which keeps
+/// the client open.
 #[derive(Debug)]
-#[must_use = "an instance that nobody keeps is unregistered at once"]
+#[must_use = "dropping the registration unregisters the instance"]
 pub struct ServiceRegistration<T = Value> {
     client: Client,
     node: ManagedNode,
@@ -30,7 +34,7 @@ pub struct ServiceRegistration<T = Value> {
 }
 
 impl<T: Serialize> ServiceRegistration<T> {
-    /// At this path. Needs a runtime.
+    /// Starts registering `instance` at `path`. Must be called within a tokio runtime.
     pub(super) fn start(
         client: &Client,
         path: ZPathBuf,
@@ -41,8 +45,8 @@ impl<T: Serialize> ServiceRegistration<T> {
             ServiceType::Static => NodeKind::Persistent,
             ServiceType::Permanent => NodeKind::Permanent,
             ServiceType::DynamicSequential => {
-                let reason = "an instance with a number behind its id would be there twice after a lost session; register a dynamic one, with an \
-                           id of its own";
+                let reason = "DynamicSequential instances cannot be registered because session \
+                    expiry would create duplicates; use ServiceType::Dynamic with a unique id";
                 return Err(Error::new(
                     path.as_str(),
                     ErrorKind::Serialize(reason.into()),
@@ -60,22 +64,26 @@ impl<T: Serialize> ServiceRegistration<T> {
         })
     }
 
-    /// Tells clients something else, and waits until they can see it. It is the same registration: clients see no gap.
+    /// Updates the instance's data and waits until the change is visible to clients.
+    ///
+    /// The node is updated in place, so clients see no gap.
     ///
     /// # Errors
     ///
-    /// [`Serialize`](ErrorKind::Serialize): the payload cannot be written as JSON, or this is another instance: it has another service, id or type.
-    /// Nothing was sent. Otherwise as [`wait_created`](Self::wait_created).
+    /// Returns [`Serialize`](ErrorKind::Serialize), without sending anything, if the payload cannot
+    /// be serialized as JSON or if `instance` has a different service name, id or type. Other
+    /// errors are the same as for [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
-    /// The data are still written. A failure becomes a
+    /// If the future is dropped, the data is still written. A failure is then reported as a
     /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "updateService")]
     pub async fn update(&self, mut instance: ServiceInstance<T>) -> Result<(), Error> {
         let identity = (&*instance.name, &*instance.id, instance.service_type);
         if identity != (&self.name, self.id(), self.service_type) {
-            let reason = "an update leaves the service, the id and the type as they are; register the other instance, and unregister this one";
+            let reason = "an update cannot change the service name, id or type; register a new \
+                instance and unregister this one";
             return Err(Error::new(
                 self.path().as_str(),
                 ErrorKind::Serialize(reason.into()),
@@ -87,55 +95,58 @@ impl<T: Serialize> ServiceRegistration<T> {
     }
 }
 
-/// Gives it the address of this host if it has none.
+/// Sets the instance's address to this host's if it has none.
 fn fill_default_address<T>(client: &Client, instance: &mut ServiceInstance<T>) {
     let local_address = || String::from_utf8_lossy(&client.default_data()).into_owned();
     instance.address.get_or_insert_with(local_address);
 }
 
 impl<T> ServiceRegistration<T> {
-    /// The instance's node.
+    /// Returns the path of the instance's node.
     pub fn path(&self) -> ZPath<'_> {
         self.node.path().as_path()
     }
 
-    /// What no other instance of the service has.
+    /// Returns the instance id, which is unique within the service.
     pub fn id(&self) -> &str {
         self.node.path().name().unwrap_or_default()
     }
 
-    /// Whether clients can see it.
+    /// Returns the state of the instance's node, which determines whether clients can see it.
     pub fn state(&self) -> NodeState {
         self.node.watcher().state()
     }
 
-    /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// Returns a stream of state changes, like
+    /// [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
 
-    /// Waits until clients can see it.
+    /// Waits until the instance is visible to clients.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// Same as [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn wait_created(&self) -> Result<(), Error> {
         self.node.wait_created().await
     }
 
-    /// Ends the registration, and waits until that is done.
+    /// Unregisters the instance and waits until its node is deleted.
     ///
     /// # Errors
     ///
-    /// [`Request`](ErrorKind::Request): a server refuses to delete the node. That of a dynamic instance goes with its session.
+    /// Returns [`Request`](ErrorKind::Request) if the server rejects the delete. A dynamic instance
+    /// is still removed when its session ends.
     ///
     /// # Cancellation
     ///
-    /// Safe: it is unregistered in the background. A permanent instance stays if the future was never polled.
+    /// Cancel safe. The instance is unregistered in the background, except that a permanent
+    /// instance stays registered if the future was never polled.
     #[doc(alias("unregisterService", "close"))]
     pub async fn unregister(self) -> Result<(), Error> {
         self.node.close().await

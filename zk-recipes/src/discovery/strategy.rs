@@ -1,33 +1,37 @@
-//! How a client chooses among the instances of a service.
+//! Strategies for picking one of a service's instances.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::instance::ServiceInstance;
 
-/// Chooses among the instances of a service. Whoever needs another rule than those of this crate, by a weight in the payload for example,
-/// implements it.
+/// A strategy for picking one of a service's instances.
+///
+/// Implement this trait for custom load balancing, for example by a weight in the payload.
 ///
 /// ```
 /// use std::sync::Arc;
 /// use zk_recipes::{ProviderStrategy, ServiceInstance};
 ///
-/// /// Payloads are weights, and the heaviest instance is taken.
+/// /// Picks the instance with the highest weight in its payload.
 /// struct Heaviest;
 ///
 /// impl ProviderStrategy<u32> for Heaviest {
-///     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<u32>>]) -> &'i Arc<ServiceInstance<u32>> {
+///     fn choose<'i>(
+///         &self,
+///         instances: &'i [Arc<ServiceInstance<u32>>],
+///     ) -> &'i Arc<ServiceInstance<u32>> {
 ///         let heaviest = instances.iter().max_by_key(|instance| instance.payload);
-///         heaviest.expect("there is at least one")
+///         heaviest.expect("`instances` is never empty")
 ///     }
 /// }
 /// ```
 pub trait ProviderStrategy<T>: Send + Sync {
-    /// One of the instances, of which there is at least one. They are in the order of their ids.
+    /// Picks one of `instances`, which is sorted by id and never empty.
     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>>;
 }
 
-/// Each instance in its turn. Not every client begins with the first one.
+/// A strategy that cycles through the instances, starting at a random one.
 #[derive(Debug)]
 pub struct RoundRobinStrategy {
     next: AtomicUsize,
@@ -47,7 +51,7 @@ impl<T> ProviderStrategy<T> for RoundRobinStrategy {
     }
 }
 
-/// Any instance, each time.
+/// A strategy that picks a random instance each time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RandomStrategy;
 
@@ -57,7 +61,9 @@ impl<T> ProviderStrategy<T> for RandomStrategy {
     }
 }
 
-/// The same instance for as long as it is there, by its id. Another strategy chooses it: `StickyStrategy::new(RandomStrategy)`.
+/// A strategy that keeps picking the same instance, by id, for as long as it is available.
+///
+/// An inner strategy makes the choice, as in `StickyStrategy::new(RandomStrategy)`.
 #[derive(Debug)]
 pub struct StickyStrategy<S> {
     inner: S,
@@ -65,7 +71,7 @@ pub struct StickyStrategy<S> {
 }
 
 impl<S> StickyStrategy<S> {
-    /// Which one is left to this strategy.
+    /// Creates a sticky strategy that uses `inner` whenever it needs a new instance.
     pub fn new(inner: S) -> Self {
         Self {
             inner,
@@ -98,7 +104,8 @@ mod tests {
         ids.iter().map(instance).collect()
     }
 
-    /// Curator's counter is negative after 2^31 choices, and fails at the one number whose absolute value is negative, too.
+    /// Curator's counter turns negative after 2^31 picks, and fails at `Integer.MIN_VALUE`, whose
+    /// absolute value is also negative.
     #[test]
     fn round_robin_keeps_order_when_counter_wraps() {
         let all = instances(&["a", "b"]);
@@ -113,7 +120,7 @@ mod tests {
     fn random_strategy_reaches_every_instance() {
         let all = instances(&["a", "b", "c"]);
         let mut seen = BTreeSet::new();
-        // One of them is left out with a probability of 3 * (2/3)^1000.
+        // The probability of missing an instance is about 3 * (2/3)^1000.
         for _ in 0..1000 {
             seen.insert(&RandomStrategy.choose(&all).id);
         }
@@ -129,7 +136,7 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(strategy.choose(&all).id, "b");
         }
-        // The same id with something else to tell is the same instance.
+        // An updated instance with the same id counts as the same instance.
         let changed = instances(&["b", "d"]);
         assert!(Arc::ptr_eq(strategy.choose(&changed), &changed[0]));
         assert_eq!(strategy.choose(&instances(&["a", "c"])).id, "a");

@@ -1,4 +1,4 @@
-//! `UriSpec`: how the address of an instance is put together. Pure.
+//! `UriSpec`: URI templates for service instances. Performs no I/O.
 
 use std::fmt;
 
@@ -6,17 +6,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
 
-/// A text with variables, of which [`ServiceInstance::uri`](crate::ServiceInstance::uri) makes an address: `{scheme}://{address}:{port}/api`.
+/// A URI template, such as `{scheme}://{address}:{port}/api`.
 ///
-/// | variable | stands for |
+/// [`ServiceInstance::uri`](crate::ServiceInstance::uri) expands these variables:
+///
+/// | Variable | Value |
 /// |---|---|
-/// | `scheme` | `https` if the instance has a port for TLS, otherwise `http` |
-/// | `address`, `port`, `ssl-port`, `name`, `id` | that of the instance |
-/// | `registration-time-utc` | milliseconds since 1970 |
+/// | `scheme` | `https` if the instance has a TLS port, otherwise `http` |
+/// | `address`, `port`, `ssl-port`, `name`, `id` | the corresponding field of the instance |
+/// | `registration-time-utc` | milliseconds since the Unix epoch |
 /// | `service-type` | `dynamic`, `static`, `permanent` or `dynamic_sequential` |
-/// | `[`, `]` | `{` and `}` |
+/// | `[`, `]` | a literal `{` and `}` |
 ///
-/// What the instance does not have, and what nobody knows, stands for nothing.
+/// Unset and unknown variables expand to the empty string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UriSpec {
     #[serde(default)]
@@ -32,11 +34,11 @@ struct Part {
 }
 
 impl UriSpec {
-    /// Reads a text with variables in braces.
+    /// Parses a template with variables in braces.
     ///
     /// # Errors
     ///
-    /// [`Deserialize`](ErrorKind::Deserialize): the braces are not in pairs.
+    /// Returns [`Deserialize`](ErrorKind::Deserialize) if the braces are unbalanced.
     pub fn new(text: &str) -> Result<Self, Error> {
         let mut parts = Vec::new();
         let mut push = |value: &str, variable| {
@@ -46,7 +48,7 @@ impl UriSpec {
             }
         };
         let mut segments = text.split('{');
-        // What stands before the first variable.
+        // The literal text before the first variable.
         let mut rest = segments.next().unwrap_or_default();
         for segment in segments {
             let (variable, literal) = segment
@@ -66,7 +68,7 @@ impl UriSpec {
         Ok(Self { parts })
     }
 
-    /// With what the variables stand for.
+    /// Expands the template, looking up each variable with `value`.
     pub(super) fn expand(&self, value: impl Fn(&str) -> Option<String>) -> String {
         let parts = self.parts.iter().map(|part| match &*part.value {
             text if !part.variable => text.to_owned(),
@@ -81,12 +83,12 @@ impl UriSpec {
 }
 
 fn unbalanced_braces_error(text: &str) -> Error {
-    let reason =
-        "the braces are not in pairs; a variable is written {port}, and a brace {[} or {]}";
+    let reason = "unbalanced braces in URI template; write a variable as {port} and a literal \
+        brace as {[} or {]}";
     Error::new(text, ErrorKind::Deserialize(reason.into()))
 }
 
-/// The text that it was made of.
+/// Formats the spec as a template string.
 impl fmt::Display for UriSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.parts.iter().try_for_each(|part| match part.variable {
@@ -109,7 +111,7 @@ mod tests {
         assert_eq!(UriSpec::new("").unwrap(), UriSpec::default());
         for text in ["{a", "a}", "{a{b}}", "{a}b}", "}{"] {
             let error = UriSpec::new(text).unwrap_err().to_string();
-            assert!(error.contains("not in pairs"), "{text}: {error}");
+            assert!(error.contains("unbalanced braces"), "{text}: {error}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! The whole way to a turn: enter a queue, wait, hold, and queue again after a setback.
+//! The acquire loop: join a queue, wait for our turn, and requeue after a recoverable error.
 //!
-//! A [`Acquisition`] has at most one node in its queue. All recipes with a queue acquire through the functions at the end of this
-//! file. After which setbacks it is worth to queue again is decided here; [`wait_timeout`](super::wait_timeout) decides how long to wait for
-//! other clients. This file does not know what is held.
+//! An [`Acquisition`] has at most one node in its queue. All queue-based recipes acquire through
+//! the functions at the end of this file. This module decides which errors lead to requeueing, and
+//! [`wait_timeout`](super::wait_timeout) decides how long to wait for other clients. It is
+//! independent of what is being acquired.
 
 use std::fmt;
 use std::pin::Pin;
@@ -20,18 +21,20 @@ use super::node::OwnedNode;
 use super::queue::Queue;
 use super::wait_timeout::WaitTimeout;
 
-/// Somebody who wants a turn.
+/// An in-progress acquisition, which may requeue several times.
 #[derive(Debug)]
 pub(crate) struct Acquisition {
     queue: Arc<Queue>,
     contender: Option<Contender>,
-    /// The next contender, while it is created. It stays here if nobody waits for it any more, so that its node can be waited for.
+    /// The contender being created. Stored here so that it survives cancellation and `leave` can
+    /// wait for its node.
     pending: Option<PendingContender>,
 }
 
 type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>> + Send>>;
 
-/// The lock is never waited for: with it a campaign can be shared while this is in it.
+/// An in-flight contender creation. The mutex is never locked; it only makes [`Acquisition`]
+/// `Sync`.
 struct PendingContender(Mutex<CreateFuture>);
 
 impl PendingContender {
@@ -42,9 +45,11 @@ impl PendingContender {
         })))
     }
 
+    /// Waits for the contender to be created.
+    ///
     /// # Cancellation
     ///
-    /// Safe: goes on where it was.
+    /// Cancel safe. The next call resumes the same create.
     async fn wait(&mut self) -> Result<Contender, AttemptError> {
         let future = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         future.await
@@ -53,7 +58,7 @@ impl PendingContender {
 
 impl fmt::Debug for PendingContender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Entering")
+        f.write_str("PendingContender")
     }
 }
 
@@ -70,16 +75,16 @@ impl Acquisition {
         &self.queue
     }
 
-    /// The own node's place, if there is one.
+    /// Returns our contender, if we are in the queue.
     pub(crate) fn contender(&self) -> Option<&Contender> {
         self.contender.as_ref()
     }
 
-    /// Sees to a place in the queue, and looks how many are ahead.
+    /// Joins the queue if necessary, and refreshes our position.
     ///
     /// # Cancellation
     ///
-    /// Safe: goes on where it was.
+    /// Cancel safe. The next call resumes where this one stopped.
     pub(crate) async fn enqueue(&mut self) -> Result<(), AttemptError> {
         loop {
             let result = match &mut self.contender {
@@ -100,7 +105,7 @@ impl Acquisition {
     ///
     /// # Cancellation
     ///
-    /// Safe: goes on where it was.
+    /// Cancel safe. The next call resumes the same create.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
         let start = || PendingContender::start(&self.queue);
         let created = self.pending.get_or_insert_with(start).wait().await;
@@ -109,12 +114,12 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Waits for the turn, in a new place if the old one is lost; `None` if others were to be waited for longer than `patience`
-    /// allows.
+    /// Waits for our turn, requeueing if our node is lost. Returns `None` if `timeout` expires
+    /// first.
     ///
     /// # Cancellation
     ///
-    /// Safe: the place in the queue stays until this value is dropped.
+    /// Cancel safe. Our node stays in the queue until `self` is dropped.
     pub(crate) async fn acquire(
         &mut self,
         timeout: &WaitTimeout,
@@ -127,11 +132,11 @@ impl Acquisition {
         }
     }
 
-    /// The same, but in the present place only, or in a first one if there is none: a setback is returned.
+    /// Like [`acquire`](Self::acquire), but returns the error instead of requeueing.
     ///
     /// # Cancellation
     ///
-    /// As [`turn`](Self::turn).
+    /// Same as [`acquire`](Self::acquire).
     pub(crate) async fn acquire_once(
         &mut self,
         timeout: &WaitTimeout,
@@ -139,7 +144,10 @@ impl Acquisition {
         if self.contender.is_none() {
             self.create_contender().await?;
         }
-        let contender = self.contender.as_mut().expect("it is there by now");
+        let contender = self
+            .contender
+            .as_mut()
+            .expect("the contender exists or was just created");
         if !contender.wait_turn(timeout).await? {
             return Ok(None);
         }
@@ -147,15 +155,16 @@ impl Acquisition {
         Ok(winner.map(|contender| self.start_hold(contender)))
     }
 
-    /// Gives the place up, and waits until the node is gone.
+    /// Leaves the queue and waits until our node is deleted.
     ///
     /// # Cancellation
     ///
-    /// Safe: the client's worker finishes.
+    /// Cancel safe. The client's background worker completes the delete.
     pub(crate) async fn leave(self) -> Result<(), AttemptError> {
         let mut contender = self.contender;
         if let Some(mut pending) = self.pending {
-            // A node that is being created has to be there before it can be deleted. It cannot outlive the session.
+            // An in-flight create must complete before its node can be deleted. The node cannot
+            // outlive the session, so stop waiting if that ends.
             let connection = ConnectionMonitor::new(&self.queue.client);
             if let Some(session) = connection.state().session()
                 && let Ok(created) = connection.run_in_session(session, pending.wait()).await
@@ -169,11 +178,11 @@ impl Acquisition {
         }
     }
 
-    /// Gives the place up after a setback, and decides whether to queue again: see [`Queue::recover`].
+    /// Drops our contender after `error` and decides whether to requeue. See [`Queue::recover`].
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn recover(&mut self, error: AttemptError) -> Result<(), AttemptError> {
         self.contender = None;
         self.queue.recover(error).await
@@ -182,7 +191,7 @@ impl Acquisition {
     fn start_hold(&self, contender: Contender) -> Hold {
         let (node, last_read, connection) = contender.into_parts();
         let hold = Hold::start(&self.queue.client, node, last_read, connection);
-        tracing::debug!(path = %hold.path(), token = hold.token().0, "acquired");
+        tracing::debug!(path = %hold.path(), token = hold.token().0, "acquired lock or leadership");
         self.queue
             .pending_releases
             .track(hold.watcher().state.clone());
@@ -191,16 +200,21 @@ impl Acquisition {
 }
 
 impl Queue {
-    /// Decides whether to queue again after a setback: then it waits until that is possible.
+    /// Waits until requeueing is possible if `error` is recoverable, and returns the error
+    /// otherwise.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn recover(&self, error: AttemptError) -> Result<(), AttemptError> {
         match error {
             AttemptError::SessionEnded | AttemptError::NodeGone if !self.fail_on_session_loss => {
-                tracing::info!(path = %self.path, ?error, "queueing again, at the back");
-                // Without a session there is nothing to queue with, and no use in asking.
+                tracing::info!(
+                    path = %self.path,
+                    ?error,
+                    "contender node lost; rejoining at the back of the queue"
+                );
+                // Requeueing needs a session, so wait for one before sending anything.
                 match ConnectionMonitor::new(&self.client).wait_connected().await {
                     ConnectionState::Closed => Err(AttemptError::Closed),
                     _ => Ok(()),
@@ -211,13 +225,15 @@ impl Queue {
     }
 }
 
-/// Holds in the role of this queue what is held in another one: with a node in the same place, so that nobody who waits can come
-/// in between, in the same session, and with the same token. `None` where a place cannot be shared, because the numbers of the
-/// nodes do not tell it any more.
+/// Acquires a hold in `queue`'s role at the position of `held`, which has a different role.
+///
+/// The new node shares the position, session and fencing token of `held`, so no waiter can get in
+/// between. Returns `None` if the sequence counter has overflowed, because positions can no longer
+/// be shared then.
 ///
 /// # Cancellation
 ///
-/// Safe: the new node is removed in the background.
+/// Cancel safe. The new node is deleted in the background.
 pub(crate) async fn downgrade(
     queue: &Arc<Queue>,
     held: &Hold,
@@ -240,7 +256,7 @@ pub(crate) async fn downgrade(
         )
     };
     let node = connection.retry_on_read_only(create).await?;
-    // The place is ours if the other node is still there now that this one is.
+    // The position is only ours if the original node still exists after the new one was created.
     match held.verify().await? {
         HoldState::Lost(LossReason::NodeDeleted) | HoldState::Released => {
             return Err(AttemptError::NodeGone);
@@ -254,11 +270,11 @@ pub(crate) async fn downgrade(
     Ok(Some(hold.with_token(held.token())))
 }
 
-/// Waits for a turn, for as long as it takes.
+/// Waits for our turn without a timeout.
 ///
 /// # Cancellation
 ///
-/// Safe, as the others here: the place in the queue is given up, and the node removed in the background.
+/// Cancel safe, like the variants below. Our node is deleted from the queue in the background.
 pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
     let (mut acquisition, timeout) = (Acquisition::new(queue), WaitTimeout::default());
     loop {
@@ -268,7 +284,7 @@ pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
     }
 }
 
-/// The same, but waits for `timeout` at most; `None` when the time is up, with the place given up.
+/// Like [`acquire`], but leaves the queue and returns `None` after `timeout`.
 pub(crate) async fn acquire_timeout(
     queue: &Arc<Queue>,
     timeout: Duration,
@@ -282,10 +298,10 @@ pub(crate) async fn acquire_timeout(
     bounded.await.unwrap_or(Ok(None))
 }
 
-/// Takes the turn if there is nobody to wait for; does not write in vain.
+/// Acquires only if no other contender is in the way.
 pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
-    // Two writes saved.
+    // Checking first saves a create and a delete when the queue is contended.
     if queue.would_block().await? {
         return Ok(None);
     }
@@ -299,7 +315,7 @@ async fn acquire_or_leave(
     let mut acquisition = Acquisition::new(queue);
     let hold = acquisition.acquire(timeout).await?;
     if hold.is_none() {
-        // Others must not find us in their way, nor our next attempt.
+        // Wait for the delete, so that our node blocks neither other clients nor our next attempt.
         acquisition.leave().await?;
     }
     Ok(hold)

@@ -1,6 +1,7 @@
-//! Why a recipe does not get what it wants: the end of the session, of the node or of the client, or a request that failed.
+//! The internal error type for a single attempt of a recipe operation.
 //!
-//! A recipe decides after which of them it tries again, and reports the others to its user as an [`Error`](crate::Error).
+//! Each recipe decides which of these errors to retry, and reports the rest as an
+//! [`Error`](crate::Error).
 
 use zk_client::{Error, ErrorKind};
 use zk_proto::ErrorCode;
@@ -9,20 +10,20 @@ use super::connection::ConnectionState;
 
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptError {
-    /// The session in which something was made is over, and that with it.
+    /// The session ended, and its ephemeral nodes with it.
     SessionEnded,
-    /// Somebody deleted the own node.
+    /// Our node was deleted externally.
     NodeGone,
     /// The client is closed.
     Closed,
-    /// The path is used by a recipe whose nodes do not wait for ours: this child shows it.
+    /// The named child belongs to a different recipe, whose contenders do not wait for ours.
     RecipeConflict(String),
-    /// A request failed for good.
+    /// A request failed and will not be retried by the client.
     Request(Error),
 }
 
 impl From<ConnectionState> for AttemptError {
-    /// What came instead of the session that something hung on.
+    /// Converts the state observed after the required session ended.
     fn from(state: ConnectionState) -> Self {
         match state {
             ConnectionState::Closed => Self::Closed,

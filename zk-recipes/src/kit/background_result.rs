@@ -1,16 +1,18 @@
-//! Results of background work whose caller may have been cancelled.
+//! Results of background work whose caller may have been canceled.
 
 use zk_client::Client;
 
 use crate::error::Error;
 
-/// A result on its way to a caller. If it is dropped first, its error becomes a
-/// [background error](Client::background_errors).
+/// A result in transit to a caller.
+///
+/// If it is dropped before the caller takes it, its error is reported as a [background
+/// error](Client::background_errors).
 #[derive(Debug)]
 pub(crate) struct BackgroundResult(Option<(Client, &'static str, Error)>);
 
 impl BackgroundResult {
-    /// `context` describes the failure in the log.
+    /// Wraps `result`. `context` is the log message to use if the error is never received.
     pub(crate) fn new(client: &Client, context: &'static str, result: Result<(), Error>) -> Self {
         Self(result.err().map(|error| (client.clone(), context, error)))
     }

@@ -1,7 +1,8 @@
-//! The children of a path with their data, kept equal to what the server has.
+//! A cache of a node's children and their data.
 //!
-//! One persistent recursive watch says which children to read again. After a lost connection, and in a new session, all are read
-//! again and compared with what was known, so that no change is missed. This file does not know what the children stand for.
+//! A single persistent recursive watch marks children as stale. After a reconnect or in a new
+//! session, all children are re-read and compared with the cached ones, so no change is missed. The
+//! data is not interpreted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
@@ -12,26 +13,27 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::attempt_error::AttemptError;
 use super::persistent_watch::{ManagedWatch, WatchScope};
 
-/// How many children are read in one request: with data as long as servers take, the answer is still one that clients take.
+/// The number of children per multi-read. Keeps the reply within the client's size limit even if
+/// every node has the maximum data size.
 const MAX_BATCH_NODES: usize = 32;
 
-/// By name.
+/// Child nodes, keyed by name.
 pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 
-/// Reads all children; there are none where the path is missing.
+/// Reads all children of `path` with their data. A missing `path` has no children.
 ///
 /// # Cancellation
 ///
-/// Safe.
+/// Cancel safe.
 pub(crate) async fn read_children(client: &Client, path: ZPath<'_>) -> Result<ChildMap, Error> {
     read_all(client, path, Error::is_no_node).await
 }
 
-/// The same, without those that this client may not read, or cannot decompress.
+/// Like [`read_children`], but skips children that fail with `NoAuth` or cannot be decompressed.
 ///
 /// # Cancellation
 ///
-/// Safe.
+/// Cancel safe.
 #[cfg(feature = "discovery")]
 pub(crate) async fn read_readable_children(
     client: &Client,
@@ -41,7 +43,7 @@ pub(crate) async fn read_readable_children(
         let is_unreadable = error.code() == Some(zk_client::ErrorCode::NO_AUTH)
             || matches!(error.kind(), ErrorKind::BadGzip(_));
         if is_unreadable {
-            tracing::warn!(%error, "it is left out");
+            tracing::warn!(%error, "skipping unreadable child node");
         }
         is_unreadable || error.is_no_node()
     };
@@ -61,7 +63,7 @@ async fn read_all(
     read_named(client, path, names, should_skip).await
 }
 
-/// Those of them that are there.
+/// Reads the named children in batches, omitting those whose error matches `should_skip`.
 async fn read_named(
     client: &Client,
     path: ZPath<'_>,
@@ -78,7 +80,7 @@ async fn read_named(
             .map(|name| (reads.get_data(child_path(path, &name)), name))
             .collect();
         let results = match reads.commit().await {
-            // One at a time: each of them may be short enough.
+            // Fall back to individual reads, whose replies may fit.
             Err(error) if matches!(error.kind(), ErrorKind::ReplyTooLarge { .. }) => None,
             results => Some(results?),
         };
@@ -97,7 +99,6 @@ async fn read_named(
     Ok(found)
 }
 
-/// The path of a child.
 pub(crate) fn child_path(parent: ZPath<'_>, name: &str) -> String {
     let parent = if parent.is_root() {
         ""
@@ -107,26 +108,26 @@ pub(crate) fn child_path(parent: ZPath<'_>, name: &str) -> String {
     format!("{parent}/{name}")
 }
 
-/// Follows the children of a path.
+/// A cache of a node's children, kept up to date by a watch.
 #[derive(Debug)]
 pub(crate) struct ChildrenCache {
     client: Client,
     watch: ManagedWatch,
-    /// What was read last; `None` before the first time.
+    /// `None` until the first read.
     cached: Option<ChildMap>,
-    /// Everything is to be read again.
+    /// Whether all children must be re-read.
     all_stale: bool,
-    /// These children are.
+    /// The names of the children that must be re-read.
     stale: BTreeSet<String>,
 }
 
-/// What is different from the last time.
+/// The changes to the children since the previous read.
 #[derive(Debug, Default)]
 pub(crate) struct ChildrenDiff {
     pub(crate) added: Vec<String>,
-    /// With other data, or deleted and made again.
+    /// Children that were modified, or deleted and re-created.
     pub(crate) changed: Vec<String>,
-    /// As they were.
+    /// Deleted children, with their last known data.
     pub(crate) removed: ChildMap,
 }
 
@@ -153,13 +154,13 @@ impl ChildrenDiff {
 }
 
 impl ChildrenCache {
-    /// Nothing is sent yet. `client` must be one that waits for a connection.
+    /// Creates the cache without sending any requests. `client` must retry until connected.
     pub(crate) fn new(client: Client, path: ZPathBuf) -> Self {
         Self {
             watch: ManagedWatch::new(client.clone(), WatchScope::recursive(path)),
             client,
             cached: None,
-            // The first event is a gap.
+            // The watch's first event is a gap, which triggers the initial read.
             all_stale: false,
             stale: BTreeSet::new(),
         }
@@ -169,16 +170,18 @@ impl ChildrenCache {
         self.watch.path()
     }
 
-    /// What was read last.
+    /// Returns the children as of the last read.
     pub(crate) fn cached(&self) -> impl Iterator<Item = (&String, &NodeData)> {
         self.cached.iter().flatten()
     }
 
-    /// Waits until there is a difference. The first time returns as soon as the children are read, with or without any.
+    /// Waits for the children to change.
+    ///
+    /// The first call returns after the initial read, even if there are no children.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<ChildrenDiff, AttemptError> {
         loop {
             if !self.all_stale && self.stale.is_empty() {
@@ -198,7 +201,7 @@ impl ChildrenCache {
         }
     }
 
-    /// Reads what is stale.
+    /// Re-reads the stale children. Returns `None` if nothing changed since the previous read.
     async fn refresh(&mut self) -> Result<Option<ChildrenDiff>, Error> {
         let (client, path) = (&self.client, self.watch.path());
         let after = match &self.cached {
@@ -222,7 +225,7 @@ impl ChildrenCache {
         Ok((is_first || !diff.is_empty()).then_some(diff))
     }
 
-    /// Notes all that has come already: it is answered by one read.
+    /// Processes all buffered events, so that a single refresh covers them.
     fn drain_events(&mut self) -> Result<(), AttemptError> {
         let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(Some(event)) = self.watch.poll_next(&mut cx) {
@@ -231,13 +234,13 @@ impl ChildrenCache {
         Ok(())
     }
 
-    /// Notes what an event makes stale.
+    /// Marks the children affected by `event` as stale.
     fn on_event(&mut self, event: WatchedEvent) {
         if event.kind == EventKind::Gap {
             self.all_stale = true;
             return;
         }
-        // Events of the path itself and of what is further below change no child.
+        // Ignore events for the parent itself and for deeper descendants.
         let prefix = child_path(self.path(), "");
         let name = event.path.as_str().strip_prefix(&prefix);
         if let Some(name) = name.filter(|name| !name.is_empty() && !name.contains('/')) {

@@ -1,5 +1,8 @@
-//! The two views of a client that recipes use. They have retry policies of their own, because a recipe must be able to wait for
-//! longer than the client's policy allows. Namespace, access list and default data are those of the client that the recipe was given.
+//! The two client views that recipes use.
+//!
+//! The views override the retry policy, because a recipe may need to wait longer than the client's
+//! policy allows. They inherit the namespace, ACL and default data of the client passed to the
+//! recipe.
 
 use std::time::Duration;
 
@@ -8,18 +11,23 @@ use zk_client::retry::{Retry, RetryForever, RetryUntilElapsed};
 
 use super::wait_timeout::REPLY_TIMEOUT;
 
-/// The pause before a request that a lost connection took down is sent again. While there is no connection requests wait in
-/// the session's queue (15 seconds, then they are sent again), so this paces a connection that comes and goes, not the search for a server.
+/// The delay before retrying a request that failed with connection loss.
+///
+/// While disconnected, requests wait in the session's queue (for 15 seconds per attempt). This
+/// delay therefore only paces retries on a flapping connection, not the search for a server.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The view for work: it gives up when the client has ended (whose errors say that nothing will come of another attempt), not
-/// before. Only what may be asked twice is repeated, and refusals never are.
+/// Returns a view that retries until the client is closed, for a recipe's main operations.
+///
+/// Only idempotent requests are retried. Requests that the server rejects never are.
 pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
 }
 
-/// The view for questions that nothing depends on: a connection that comes and goes does not fail them, and where no server is
-/// found for as long as the client's requests wait, they say so.
+/// Returns a view with bounded retries, for queries that the recipe's progress does not depend on.
+///
+/// Requests survive a flapping connection, but fail if no server is reachable within the client's
+/// connection timeout.
 pub(crate) fn with_bounded_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryUntilElapsed::new(
         REPLY_TIMEOUT,

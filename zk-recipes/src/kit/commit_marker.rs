@@ -1,8 +1,9 @@
-//! Transactions of which it is known whether they were done, also where the answer was lost.
+//! Transactions whose outcome can be determined even if the reply is lost.
 //!
-//! A transaction that deletes or writes a node which only its sender changes can be looked up by that node: see [`commit`]. Where there is no
-//! such node, [`CommitMarkers`] has one: an ephemeral node that each transaction writes along with the rest. Only the end of the session leaves
-//! an outcome unknown, and the error says so.
+//! If a transaction deletes or writes a node that only its sender modifies, that node reveals the
+//! outcome; see [`commit`]. For other transactions, [`CommitMarkers`] adds a write to a dedicated
+//! ephemeral node, the *commit marker*. The outcome stays unknown only if the session ends, which
+//! the error reports.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -17,29 +18,30 @@ use super::children::child_path;
 use super::connection::{ConnectionMonitor, ConnectionState};
 use super::node::OwnedNode;
 
-/// With what the names of receipts begin.
+/// The name prefix of commit marker nodes.
 const MARKER_PREFIX: &str = "receipt-";
 
-/// Whether a node of this name is a receipt of any client.
+/// Returns whether `name` is a commit marker of any client.
 pub(crate) fn is_commit_marker(name: &str) -> bool {
     let id = name.strip_prefix(MARKER_PREFIX).map(Uuid::parse_str);
     id.is_some_and(|id| id.is_ok())
 }
 
-/// How many receipts are kept for later transactions.
+/// The maximum number of markers kept for reuse.
 const MAX_IDLE_MARKERS: usize = 16;
 
-/// By which node, as it was before a transaction that only its sender can do, others can tell that it was done.
+/// The prior state of a node that only this transaction changes, used to check whether it
+/// committed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommitProof<'p> {
-    /// The transaction deletes this node, which was created then.
+    /// The transaction deletes the node with this czxid.
     Deletes(&'p ZPathBuf, Zxid),
-    /// It writes this node, which had this version; `None`: it creates it.
+    /// The transaction writes the node, which had this version, or creates it if `None`.
     Version(&'p ZPathBuf, Option<i32>),
 }
 
 impl CommitProof<'_> {
-    /// Whether the transaction was done; `None` if that cannot be known any more.
+    /// Returns whether the transaction committed, or `None` if that can no longer be determined.
     async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
         match self {
             Self::Deletes(path, czxid) => {
@@ -50,23 +52,26 @@ impl CommitProof<'_> {
                     .sync(client, path.as_path())
                     .await?;
                 let found = client.exists(path).send().await?.map(|stat| stat.version);
-                // One that somebody has deleted tells nothing.
+                // If the node was deleted externally, it proves nothing.
                 Ok((found.is_some() || before.is_none()).then_some(found != before))
             }
         }
     }
 }
 
-/// Runs a transaction until it is known whether it was done. `client` must be a view of one session.
-/// Returns its zxid, or `None` if the reply was lost and the proof showed the outcome.
+/// Commits a transaction, using `proof` to decide whether to retry after a lost reply.
+///
+/// `client` must be bound to a single session. Returns the transaction's zxid, or `None` if the
+/// reply was lost and `proof` showed that it committed.
 ///
 /// # Errors
 ///
-/// Those of the transaction. With an unknown [outcome](Error::outcome) only if it could not be looked up, because the session ended first.
+/// Returns the transaction's error. Its [outcome](Error::outcome) is unknown only if `proof` could
+/// not be checked, as when the session ended first.
 ///
 /// # Cancellation
 ///
-/// Unknown outcome.
+/// If the future is dropped, the transaction may or may not commit.
 pub(crate) async fn commit(
     client: &Client,
     build: impl Fn(&mut Multi<'_>),
@@ -94,36 +99,38 @@ pub(crate) async fn commit(
     }
 }
 
-/// Whether the node that was created then is there, as of now. Neither a path nor an owner tells that: another task of this session may have
-/// made the next node there.
+/// Returns whether the node created at `czxid` still exists.
+///
+/// Comparing the path and owner is not enough, because another task in this session may have
+/// re-created the node.
 async fn node_exists(client: &Client, path: ZPath<'_>, czxid: Zxid) -> Result<bool, Error> {
-    // The lost request may have gone to another server.
+    // Sync first, because the lost request may have gone through another server.
     ConnectionMonitor::new(client).sync(client, path).await?;
     let found = client.exists(path).send().await?;
     Ok(found.is_some_and(|stat| stat.czxid == czxid))
 }
 
-/// For transactions that write nothing by which they could be recognised.
+/// A pool of commit markers, for transactions whose own writes cannot prove that they committed.
 #[derive(Debug)]
 pub(crate) struct CommitMarkers {
     client: Client,
-    /// Below which path they are.
+    /// The parent of the marker nodes.
     parent: ZPathBuf,
     idle: Mutex<Vec<CommitMarker>>,
 }
 
-/// A node that one transaction at a time writes.
+/// A marker node, used by one transaction at a time.
 #[derive(Debug)]
 struct CommitMarker {
     node: OwnedNode,
-    /// How often it was written; `None` before it is there.
+    /// The node's data version; `None` until it is created.
     version: Option<i32>,
-    /// The czxid of its parent, once it has been read.
+    /// The czxid of the marker's parent, once it has been read.
     parent_czxid: Option<Zxid>,
 }
 
 impl CommitMarkers {
-    /// `client` must be one that waits for a connection.
+    /// Creates an empty pool. `client` must retry until connected.
     pub(crate) fn new(client: Client, parent: ZPathBuf) -> Self {
         Self {
             client,
@@ -133,18 +140,18 @@ impl CommitMarkers {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<CommitMarker>> {
-        // Each change is one call.
+        // Poisoning is harmless because every update is a single call.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One that no transaction is using, in this session.
+    /// Takes an idle marker that belongs to `session`, or plans a new one.
     fn take_marker(&self, session: SessionId) -> CommitMarker {
         let mut idle = self.idle();
         while let Some(marker) = idle.pop() {
             if marker.node.session() == session {
                 return marker;
             }
-            // It went with its session.
+            // The marker was deleted along with its session.
             marker.node.mark_gone();
         }
         let path = child_path(
@@ -158,24 +165,27 @@ impl CommitMarkers {
         }
     }
 
-    /// Runs a transaction in whatever session there is. Its own paths and that of the receipts must be there, unless it creates them.
+    /// Commits a transaction in the current session, waiting for one if necessary.
+    ///
+    /// The transaction's parent paths and the markers' parent must exist, unless the transaction
+    /// creates them.
     ///
     /// # Errors
     ///
-    /// As [`commit`].
+    /// Same as [`commit`].
     ///
     /// # Cancellation
     ///
-    /// Unknown outcome.
+    /// If the future is dropped, the transaction may or may not commit.
     pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>)) -> Result<(), Error> {
         self.commit_fenced(None, build).await.map(drop)
     }
 
-    /// Like [`commit`](Self::commit), but returns false and does nothing if `parent` is given and
-    /// is not the czxid of the receipts' parent.
+    /// Like [`commit`](Self::commit), but fenced on the czxid of the markers' parent.
     ///
-    /// The check is atomic. The transaction writes a receipt that was seen below that very node,
-    /// and the node cannot be deleted without deleting the receipt.
+    /// Returns `false` without committing if `parent_czxid` is given and does not match. The check
+    /// is atomic: the transaction writes a marker that was seen under that exact parent, and the
+    /// parent cannot be deleted without deleting the marker.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
@@ -184,7 +194,7 @@ impl CommitMarkers {
         let mut connection = ConnectionMonitor::new(&self.client);
         loop {
             let ConnectionState::Connected(session) = connection.wait_connected().await else {
-                // The client says why it takes nothing any more.
+                // The client is closed. Submit anyway to get its error, which gives the reason.
                 let mut multi = self.client.multi();
                 build(&mut multi);
                 multi.commit().await?;
@@ -205,7 +215,7 @@ impl CommitMarkers {
             }
             let (path, version) = (marker.node.path().to_owned(), marker.version);
             let with_marker = |multi: &mut Multi<'_>| {
-                // First, because it may create the parent of the receipts.
+                // The caller's operations go first, because they may create the marker's parent.
                 build(multi);
                 match version {
                     Some(version) => drop(multi.set_data(&path, Bytes::new()).version(version)),
@@ -226,7 +236,7 @@ impl CommitMarkers {
             if error.outcome() != Outcome::NotDone {
                 return Err(error.clone());
             }
-            // The last operation is that of the receipt.
+            // The marker's operation is the last one.
             let is_last = |index| index + 1 == failed.codes().len();
             let is_gone = version.is_some() && failed.failed_index().is_some_and(is_last);
             if is_gone || version.is_none() {
@@ -234,14 +244,14 @@ impl CommitMarkers {
             } else {
                 self.recycle(marker);
             }
-            // In another session there is another receipt.
+            // Retry with another marker if this one was deleted or the session ended.
             if !is_gone && !error.is_transient() {
                 return Err(error.clone());
             }
         }
     }
 
-    /// Creates the receipt if necessary, and then reads which node is its parent.
+    /// Creates the marker if necessary, then reads its parent's czxid.
     async fn attach(&self, client: &Client, marker: &mut CommitMarker) -> Result<(), Error> {
         if marker.version.is_none() {
             let create = || {

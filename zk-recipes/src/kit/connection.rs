@@ -1,6 +1,6 @@
-//! The state of the client's connection as recipes need it: connected, suspended, or over.
+//! The client's connection state, simplified for recipes.
 //!
-//! This is the only file that reads the client's session state. It knows no nodes.
+//! This is the only module that reads the client's session state. It does not deal with nodes.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -9,21 +9,21 @@ use std::time::Duration;
 use zk_client::{Client, Error, SessionState, StateChanges};
 use zk_proto::{ErrorCode, SessionId, ZPath};
 
-/// What is known of the session, with its number as epoch.
+/// The state of the connection. The session id distinguishes one session from the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionState {
-    /// Connected with this session, to a server that takes writes.
+    /// Connected to a read-write server.
     Connected(SessionId),
-    /// Without such a connection; this session may still live.
+    /// Not connected to a read-write server. The session may still be alive.
     Suspended(SessionId),
-    /// There is no session: the last one is over, the next one is not there yet.
+    /// No session has been established yet, or the last one ended and the next is pending.
     NoSession,
-    /// The client is closed, or will have no session again.
+    /// The client is closed or can never establish another session.
     Closed,
 }
 
 impl ConnectionState {
-    /// The session that lives, or may.
+    /// Returns the session that is, or may still be, alive.
     pub(crate) fn session(self) -> Option<SessionId> {
         match self {
             Self::Connected(session) | Self::Suspended(session) => Some(session),
@@ -39,7 +39,8 @@ impl From<SessionState> for ConnectionState {
                 session,
                 read_only: false,
             } => Self::Connected(session),
-            // A server that takes no writes is cut off: what it shows is old, and the session may be over long ago.
+            // A read-only server is partitioned from the quorum. Its data is stale, and the session
+            // may have expired long ago.
             SessionState::Connected { session, .. } | SessionState::Suspended { session } => {
                 Self::Suspended(session)
             }
@@ -49,7 +50,7 @@ impl From<SessionState> for ConnectionState {
     }
 }
 
-/// Follows the connection of a client.
+/// A subscription to a client's connection state.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionMonitor {
     client: Client,
@@ -57,7 +58,7 @@ pub(crate) struct ConnectionMonitor {
 }
 
 impl ConnectionMonitor {
-    /// From now on.
+    /// Creates a monitor that reports only future changes.
     pub(crate) fn new(client: &Client) -> Self {
         let mut connection = Self {
             client: client.clone(),
@@ -67,7 +68,10 @@ impl ConnectionMonitor {
         connection
     }
 
-    /// The state now, by the client's own clock too: after a pause of the process its driver may not have run yet.
+    /// Returns the current state.
+    ///
+    /// This also checks the client's clock, because the driver may not have run yet after a process
+    /// pause.
     pub(crate) fn state(&self) -> ConnectionState {
         ConnectionState::from(self.client.state())
     }
@@ -84,12 +88,14 @@ impl ConnectionMonitor {
         (self.client.healthy_for().min(safe_for), safe_for)
     }
 
-    /// Runs a request about something that hangs on this session. Where the session is over first, nobody may answer any more:
-    /// then it is given up, and what came instead is returned.
+    /// Runs `request` until it completes or `session` ends.
+    ///
+    /// A reply may never arrive once the session has ended, so the request is then dropped and the
+    /// new state is returned as the error.
     ///
     /// # Cancellation
     ///
-    /// As the request's own.
+    /// Cancel safe if `request` is.
     pub(crate) async fn run_in_session<T>(
         &self,
         session: SessionId,
@@ -103,12 +109,14 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Runs requests that follow from what was read with this connection. `None` if it is lost first: others may have changed everything
-    /// meanwhile, so what was not sent yet is not sent, and it has to be read again.
+    /// Runs `requests`, which depend on data read over the current connection.
+    ///
+    /// Returns `None` if the connection is lost first. Other clients may have changed anything in
+    /// the meantime, so unsent requests are dropped and the caller must re-read.
     ///
     /// # Cancellation
     ///
-    /// As the requests' own.
+    /// Cancel safe if `requests` is.
     pub(crate) async fn run_while_connected<T>(
         &self,
         session: SessionId,
@@ -126,11 +134,13 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Sends a write, and again where it met a server that takes none: to be cut off with a server is to be cut off.
+    /// Runs `write`, retrying on `NotReadOnly` once a read-write server is connected.
+    ///
+    /// Being connected to a read-only server is treated like being disconnected.
     ///
     /// # Cancellation
     ///
-    /// As the write's own.
+    /// Cancel safe if `write` is.
     pub(crate) async fn retry_on_read_only<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -147,32 +157,35 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Sees to it that what is read from now on shows everything that was done before. `client` is this connection's, or a view of it. A server
-    /// that is cut off from the others refuses to say so: another one is waited for.
+    /// Syncs with the leader, so that later reads reflect all earlier writes.
+    ///
+    /// `client` must be the monitored client or a view of it. A read-only server rejects the sync,
+    /// in which case this waits for a read-write server.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn sync(&self, client: &Client, path: ZPath<'_>) -> Result<(), Error> {
         self.retry_on_read_only(|| client.sync(path)).await
     }
 
-    /// Counts everything up to now as seen.
+    /// Marks all state changes so far as seen.
     pub(crate) fn mark_seen(&mut self) {
         while try_next(&mut self.changes).is_some() {}
     }
 
-    /// Whether this session has been connected without a break since the last [`mark_seen`](Self::mark_seen).
+    /// Returns whether `session` has stayed connected since the last
+    /// [`mark_seen`](Self::mark_seen).
     pub(crate) fn has_stayed_connected(&self, session: SessionId) -> bool {
         self.state() == ConnectionState::Connected(session)
             && try_next(&mut self.changes.clone()).is_none()
     }
 
-    /// Waits for a change that was not seen yet.
+    /// Waits for an unseen state change and returns the current state.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn changed(&mut self) -> ConnectionState {
         if self.changes.next().await.is_none() {
             return ConnectionState::Closed;
@@ -181,11 +194,11 @@ impl ConnectionMonitor {
         self.state()
     }
 
-    /// Waits until this session is over; says what came instead.
+    /// Waits until `session` ends and returns the new state.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_session_end(&mut self, session: SessionId) -> ConnectionState {
         let mut state = self.state();
         while state.session() == Some(session) {
@@ -194,11 +207,12 @@ impl ConnectionMonitor {
         state
     }
 
-    /// Waits until the session that is suspended, if one is, is connected or over.
+    /// Waits until the connection is not suspended, because the session either reconnected or
+    /// ended.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_resolved(&mut self) -> ConnectionState {
         let mut state = self.state();
         while matches!(state, ConnectionState::Suspended(_)) {
@@ -207,18 +221,20 @@ impl ConnectionMonitor {
         state
     }
 
-    /// Whether an answer that came just now can be relied on: it was given in this session, and cannot have been overtaken by the end
-    /// of it. If not, waits until there is a connection; then the question has to be asked again. An error says that the session is
-    /// over, and what came instead.
+    /// Returns whether a reply that just arrived can be trusted, meaning `session` cannot have
+    /// expired since.
+    ///
+    /// On `false`, the caller must repeat the request; if the connection was suspended, this first
+    /// waits for that to resolve. If the session has ended, returns the new state as the error.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn confirm_session(
         &mut self,
         session: SessionId,
     ) -> Result<bool, ConnectionState> {
-        // If the session ends instead, the state shows that.
+        // The result can be ignored: if the session ends, the state below reflects it.
         self.client.wait_until_safe(session).await;
         match self.state() {
             ConnectionState::Connected(current) if current == session => Ok(!self.is_in_doubt()),
@@ -230,11 +246,11 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Waits until there was a connection for so long without a break, or the end.
+    /// Waits until the client has been connected for `duration` without interruption, or is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_connected_for(&mut self, duration: Duration) {
         while self.wait_connected().await != ConnectionState::Closed {
             let disconnected =
@@ -245,11 +261,11 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Waits for a connection, with whatever session, or the end.
+    /// Waits until the client is connected, in any session, or closed.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_connected(&mut self) -> ConnectionState {
         let mut state = self.state();
         while matches!(
@@ -262,7 +278,7 @@ impl ConnectionMonitor {
     }
 }
 
-/// A change that has come already.
+/// Returns the next buffered state change without waiting.
 fn try_next(changes: &mut StateChanges) -> Option<SessionState> {
     match pin!(changes.next()).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(change) => change,

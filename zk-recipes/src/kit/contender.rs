@@ -1,15 +1,18 @@
-//! A node in a queue, from its creation until its turn.
+//! A contender's node in a queue, from its creation until its turn.
 //!
-//! Creates the node, lists the queue, watches the node that has to go first and its own one, and says when the turn has come, or
-//! why it never will. The order comes from [`order`](super::order). This file does not know what the turn is for, nor
-//! whether to queue again after a setback. Invariants:
+//! A contender creates its node, lists the queue, and watches its predecessor and its own node
+//! until its turn comes or the attempt fails. [`order`](super::order) determines the order. What
+//! the turn grants, and whether to requeue after an error, is up to the caller.
 //!
-//! * There are at most two watches: on the own node, and on the one that has to go first. The reads that set them leave
-//!   no watch on a node that does not exist.
-//! * A turn is reported only if a list of the queue, read in the session that owns the node, showed it; or showed one node ahead,
-//!   whose deletion was told over the same connection. (Where one transaction deleted the own node too, the hold that begins
-//!   learns it from the next event, as from any later deletion.)
-//! * Whatever waits here ends with that session, whether or not a server answers.
+//! Invariants:
+//!
+//! * There are at most two watches, on our node and on its predecessor. No watch is left on a
+//!   nonexistent node.
+//! * The turn is granted only if a child list read in the owning session showed our node first, or
+//!   showed a single node ahead whose deletion was then reported on the same connection. (If one
+//!   transaction also deleted our node, the new hold detects that from the next event, like any
+//!   later deletion.)
+//! * Every wait ends when the owning session does, even if no server responds.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,50 +29,53 @@ use super::order::{Czxids, Turn};
 use super::queue::Queue;
 use super::wait_timeout::WaitTimeout;
 
-/// How long to wait for the own client before the log says so. Tasks of one process may take turns, which is no mistake.
+/// How long to wait on a node held by the same client before warning of a possible deadlock. Short
+/// waits are normal when tasks in one process take turns.
 const SELF_WAIT_WARN_DELAY: Duration = Duration::from_secs(10);
 
-/// A node in the queue. Dropping it gives the place up.
+/// Our node in a queue. Dropping it leaves the queue.
 #[derive(Debug)]
 pub(crate) struct Contender {
     queue: Arc<Queue>,
     connection: ConnectionMonitor,
     node: OwnedNode,
     last_read: LastRead,
-    /// The own node's, and of others what names do not tell.
+    /// The czxids of our node and of contenders that cannot be ordered by name.
     czxids: Czxids,
-    /// The list that was read along with the create, until it was looked at.
+    /// The child list that was pipelined with the create, until it is consumed.
     prefetched_children: Option<Vec<String>>,
-    /// How many had to go first when the queue was last looked at.
+    /// The number of contenders ahead of us as of the last check.
     position: usize,
-    /// No semaphore had the path before us. One that comes later is none of our business.
+    /// Whether we have verified that no semaphore was using the path before us. Semaphores that
+    /// arrive later are not checked for.
     leases_checked: bool,
-    /// The log was told of a child that is no contender.
+    /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
-    /// The log was told that the own client is waited for.
+    /// Whether the warning about waiting on the same client has been logged.
     warned_self_wait: bool,
 }
 
-/// The own node, as it was last read.
+/// The result of the last read of our node.
 #[derive(Debug, Default)]
 pub(crate) struct LastRead {
-    /// Tells of its next change.
+    /// The watch for the node's next change.
     pub(crate) watch: Option<OneshotWatch>,
-    /// Its data with their version; `None` before the first read.
+    /// The node's version and data; `None` before the first read.
     pub(crate) data: Option<(i32, Bytes)>,
 }
 
 impl Contender {
-    /// Creates the node.
+    /// Joins the queue by creating our node.
     ///
     /// # Cancellation
     ///
-    /// Safe: the node is removed in the background.
+    /// Cancel safe. The node is deleted in the background.
     pub(crate) async fn enqueue(queue: &Arc<Queue>) -> Result<Self, AttemptError> {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
-        // Polled in this order, so sent in this order: the list, when all goes well, shows our node and saves a round trip.
+        // Requests are sent in poll order, so the pipelined list normally includes our node, which
+        // saves a round trip.
         let create = || {
             let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
             OwnedNode::create(
@@ -92,7 +98,7 @@ impl Contender {
             node,
             last_read: LastRead::default(),
             czxids,
-            // What is wrong with the list will show again when it is asked for alone.
+            // If listing failed, the error resurfaces when the list is requested again.
             prefetched_children: prefetched_children.ok(),
             position: 0,
             leases_checked: false,
@@ -105,16 +111,16 @@ impl Contender {
         self.node.path()
     }
 
-    /// How many had to go first when the queue was last looked at.
+    /// Returns the number of contenders ahead of us as of the last check.
     pub(crate) fn position(&self) -> usize {
         self.position
     }
 
-    /// Looks at the queue, without waiting for anybody.
+    /// Updates our position without waiting for other contenders.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn refresh_position(&mut self) -> Result<(), AttemptError> {
         let (connection, session) = (self.connection.clone(), self.session());
         connection
@@ -123,11 +129,12 @@ impl Contender {
             .map(drop)
     }
 
-    /// Waits until it is the own node's turn; false if others were to be waited for longer than `timeout` allows.
+    /// Waits for our turn. Returns `false` if `timeout` expires first.
     ///
     /// # Cancellation
     ///
-    /// Safe: the place in the queue stays until the contender is dropped, and the wait can be taken up again.
+    /// Cancel safe. The node stays in the queue until the contender is dropped, and the wait can be
+    /// resumed.
     pub(crate) async fn wait_turn(&mut self, timeout: &WaitTimeout) -> Result<bool, AttemptError> {
         let (connection, session) = (self.connection.clone(), self.session());
         let wait = async {
@@ -147,16 +154,16 @@ impl Contender {
         connection.run_in_session(session, wait).await?
     }
 
-    /// The parts, for whoever keeps what was won.
+    /// Splits the contender into the parts needed to start a hold.
     pub(crate) fn into_parts(self) -> (OwnedNode, LastRead, ConnectionMonitor) {
         (self.node, self.last_read, self.connection)
     }
 
-    /// Gives the place up, and waits until the node is gone.
+    /// Leaves the queue and waits until our node is deleted.
     ///
     /// # Cancellation
     ///
-    /// Safe: the worker finishes.
+    /// Cancel safe. The client's background worker completes the delete.
     pub(crate) async fn leave(self) -> Result<(), AttemptError> {
         match self.node.delete(&self.connection).await {
             Ok(()) | Err(AttemptError::SessionEnded | AttemptError::NodeGone) => Ok(()),
@@ -168,7 +175,7 @@ impl Contender {
         self.node.session()
     }
 
-    /// The node that is to be waited for; `None` if there is none.
+    /// Returns the node to wait for, or `None` if it is our turn.
     async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             let prefetched = self.prefetched_children.take();
@@ -206,7 +213,11 @@ impl Contender {
             };
             if let (Some(foreign), false) = (assessment.foreign, self.warned_foreign_child) {
                 self.warned_foreign_child = true;
-                tracing::warn!(path = %queue.path, child = foreign, "a child that is no contender is ignored");
+                tracing::warn!(
+                    path = %queue.path,
+                    child = foreign,
+                    "ignoring child node that is not a contender"
+                );
             }
             self.czxids.retain(children.iter().map(String::as_str));
             self.position = assessment.position;
@@ -216,15 +227,16 @@ impl Contender {
                     let predecessor = queue.path.join(name).map_err(|_| AttemptError::NodeGone)?;
                     return Ok(Some(predecessor));
                 }
-                // The list read along with the create may have overtaken a create that had to be repeated.
+                // If the create was retried, the prefetched list may predate our node.
                 Turn::NodeGone if !fresh => {}
                 Turn::NodeGone => return Err(self.node_gone_error()),
             }
         }
     }
 
-    /// `None` if it is our turn, beyond doubt; else the node that is to be waited for. The queue is not listed again where the own node
-    /// is known to be the first.
+    /// Returns the node to wait for, or `None` once our turn and session are both confirmed.
+    ///
+    /// Skips listing the queue if `is_first` says that our node is already known to be first.
     async fn next_predecessor(
         &mut self,
         mut is_first: bool,
@@ -238,7 +250,7 @@ impl Contender {
             if self.last_read.watch.is_none() {
                 self.watch_own_node().await?;
             }
-            // Nobody is told that it is his turn while that is in doubt.
+            // Never grant the turn while the session is in doubt.
             let session = self.session();
             if self.connection.confirm_session(session).await? {
                 return Ok(None);
@@ -246,10 +258,11 @@ impl Contender {
         }
     }
 
-    /// The own node is not there, or another one has its name.
+    /// Returns the error to report when our node is missing or was replaced.
     fn node_gone_error(&self) -> AttemptError {
         match self.connection.state() {
-            // A server that this session has reached shows what the session made, if it is there.
+            // Any server that accepts the session has seen its writes, so the node really was
+            // deleted.
             state if state.session() == Some(self.session()) => {
                 self.node.mark_gone();
                 AttemptError::NodeGone
@@ -258,7 +271,7 @@ impl Contender {
         }
     }
 
-    /// Reads and watches the own node; checks that it is ours.
+    /// Reads and watches our node, and checks that it was not replaced.
     async fn watch_own_node(&mut self) -> Result<(), AttemptError> {
         let read = self.queue.client.get_data(self.node.path());
         let (node, watch) = match read.watch().send().await {
@@ -273,7 +286,7 @@ impl Contender {
         Ok(())
     }
 
-    /// An event that ends its watch is a setback.
+    /// Returns an error if `event` signals that the watch was closed.
     fn check_watch_alive(&self, event: &WatchedEvent) -> Result<(), AttemptError> {
         match event.kind {
             EventKind::Closed => Err(self.connection.state().into()),
@@ -281,7 +294,8 @@ impl Contender {
         }
     }
 
-    /// Waits until something happened that can change our standing; true if the own node is the first now.
+    /// Waits for an event that may change our position. Returns `true` if our node is now known to
+    /// be first.
     async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
         let queue = Arc::clone(&self.queue);
         let watched = async {
@@ -292,7 +306,7 @@ impl Contender {
                 .send()
                 .await
         };
-        // One round trip for both; the own watch stands before the wait begins.
+        // Pipeline both reads. The watch on our node is set before the wait starts.
         let watched = if self.last_read.watch.is_none() {
             let (own, watched) = tokio::join!(biased; self.watch_own_node(), watched);
             own?;
@@ -306,14 +320,15 @@ impl Contender {
                 let name = predecessor.name().unwrap_or_default();
                 let known = self.czxids.get(name);
                 if known.is_some_and(|czxid| czxid != node.stat.czxid) {
-                    // Deleted, and made again by hand: behind us, and waiting for us if it waits.
+                    // The predecessor was deleted and re-created manually, so it is now behind us
+                    // and may be waiting for us.
                     self.czxids.insert(name, node.stat.czxid);
                     return Ok(false);
                 }
                 is_own = node.stat.ephemeral_owner == self.session();
                 watch
             }
-            // Gone between the list and the read: no watch was left, look again.
+            // Deleted between the list and the read. No watch was set, so list again.
             Err(error) if error.is_no_node() => return Ok(false),
             Err(error) => return Err(error.into()),
         };
@@ -343,8 +358,8 @@ impl Contender {
                         self.warned_self_wait = true;
                         tracing::warn!(
                             path = %queue.path,
-                            "waiting for something that the same client holds: a task that waits for itself waits for ever; to take \
-                             it again, use Guard::reenter or acquire_as"
+                            "possible deadlock: waiting for a lock held by the same client; to \
+                             acquire it reentrantly, use Guard::reenter or acquire_as"
                         );
                     }
                     continue;
@@ -353,14 +368,16 @@ impl Contender {
             match event {
                 Some(event) => {
                     self.check_watch_alive(&event)?;
-                    // The end of a session deletes all its nodes, and tells of them one by one.
+                    // If the predecessor was in our session, its deletion may be the first event of
+                    // a session expiry that also deletes our node.
                     return Ok(event.kind == EventKind::Deleted
                         && !is_own
                         && self.position == 1
                         && queue.rules.is_append_only()
                         && self.connection.has_stayed_connected(self.session()));
                 }
-                // The own data changed (a request to let go, before we even hold): note it, and watch on.
+                // Our node's data changed (a revocation request before we hold the lock). Record it
+                // and reset the watch.
                 None => self.watch_own_node().await?,
             }
         }

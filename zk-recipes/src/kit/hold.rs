@@ -1,11 +1,14 @@
-//! A node that holds, until it is released or lost.
+//! Ownership of a lock, lease or leadership node (a *hold*), until it is released or lost.
 //!
-//! A [`Hold`] owns the node. A task, the keeper, watches the node and its session, and publishes the state, which
-//! [`hold_state`](super::hold_state) decides. A [`HoldWatcher`] reads the state and owns nothing. This file does not know which
-//! recipe holds. Invariants:
+//! A [`Hold`] owns the node. A background [`HoldTask`] watches the node and its session, and
+//! publishes the state computed by [`hold_state`](super::hold_state). A [`HoldWatcher`] observes
+//! that state without owning anything. This module is independent of any particular recipe.
 //!
-//! * A read of the node counts only if the connection did not change between the request and its reply.
-//! * The keeper ends when the node is gone. When the hold is gone too, the channel of the state closes.
+//! Invariants:
+//!
+//! * A read of the node counts only if the connection did not change between request and reply.
+//! * The task exits when the node is gone. The state channel closes once the hold is dropped as
+//!   well.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,33 +24,34 @@ use super::contender::LastRead;
 use super::hold_state::{HoldEvent, HoldState, LossReason};
 use super::node::{OwnedNode, is_same_node};
 
-/// Something held. Dropping it lets go in the background.
+/// A held lock, lease or leadership. Dropping it releases the node in the background.
 #[derive(Debug)]
 pub(crate) struct Hold {
     shared: Arc<Shared>,
     watcher: HoldWatcher,
-    /// Owns the node until it is known to be gone.
+    /// Deletes the node on drop, unless it is known to be gone.
     node: OwnedNode,
 }
 
-/// What the hold and its keeper both tell. Its channels close when both are gone.
+/// The state published by both the hold and its task. The channels close once both are dropped.
 #[derive(Debug)]
 struct Shared {
     client: Client,
     path: ZPathBuf,
     stat: Stat,
     state: watch::Sender<HoldState>,
-    /// The node's data with its version, each time it was read.
+    /// The node's version and data as of the last read.
     data: watch::Sender<(i32, Bytes)>,
 }
 
-/// What is known of a hold, without a part in it.
+/// A non-owning view of a hold.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldWatcher {
     pub(crate) client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) session: SessionId,
-    /// The transaction that granted it: that of its node, or of the hold that it goes on from.
+    /// The fencing token: the node's czxid, or the token of the hold that this one was downgraded
+    /// from.
     pub(crate) token: Zxid,
     pub(crate) state: watch::Receiver<HoldState>,
     pub(crate) data: watch::Receiver<(i32, Bytes)>,
@@ -55,7 +59,10 @@ pub(crate) struct HoldWatcher {
 }
 
 impl Hold {
-    /// Starts to keep watch. `connection` must have seen no change later than the last proof that the node is ours.
+    /// Starts monitoring `node`.
+    ///
+    /// `connection` must not have consumed any state change since the node was last verified to be
+    /// ours.
     pub(crate) fn start(
         client: &Client,
         node: OwnedNode,
@@ -92,8 +99,10 @@ impl Hold {
         }
     }
 
-    /// Has the token of a hold from which this one goes on: tokens that changed within it would make a resource refuse the next
-    /// holder.
+    /// Inherits the fencing token of the hold that this one continues.
+    ///
+    /// A fresh token could be higher than the next holder's, which a fenced resource would then
+    /// reject.
     pub(crate) fn with_token(mut self, token: Zxid) -> Self {
         self.watcher.token = token;
         self
@@ -111,11 +120,11 @@ impl Hold {
         self.watcher.token
     }
 
-    /// Looks at the node.
+    /// Reads the node to verify that it is still ours, and returns the resulting state.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn verify(&self) -> Result<HoldState, Error> {
         let (shared, session) = (&self.shared, self.watcher.session);
         let state = self.watcher.state();
@@ -133,7 +142,8 @@ impl Hold {
                     if connection.has_stayed_connected(session) {
                         return Ok(shared.apply(HoldEvent::NodeVerified));
                     }
-                    // Over a connection that is gone, or from a server that is cut off: look again over a better one.
+                    // The reply came over a lost connection or from a partitioned server. Retry
+                    // after reconnecting.
                     let state =
                         shared.apply(HoldEvent::Connection(connection.wait_resolved().await));
                     if state.is_final() {
@@ -147,25 +157,29 @@ impl Hold {
         }
     }
 
-    /// Ends the work under this, because somebody else is to have it next. The node stays until this is dropped.
+    /// Marks the hold as handed over, which stops work under it. The node remains until the hold is
+    /// dropped.
     pub(crate) fn hand_over(&self) {
         self.shared.apply(HoldEvent::HandedOver);
     }
 
-    /// Deletes the node, through lost connections, for as long as its session lives. What is not known to be deleted then is
-    /// left to the worker.
+    /// Deletes the node, retrying across connection loss while its session is alive.
+    ///
+    /// If the delete is not confirmed, the client's background worker takes over.
     ///
     /// # Cancellation
     ///
-    /// Safe: the worker finishes.
+    /// Cancel safe. The client's background worker completes the delete.
     pub(crate) async fn release(&self) -> Result<(), AttemptError> {
-        // From here on nobody may count on it, whether or not the node is still there.
+        // The hold must not be relied on from here on, even while the node still exists.
         self.mark_released();
         self.node.delete(&self.watcher.connection).await
     }
 
-    /// Ends this by its owner's will, unless the session was over before. The keeper may not have taken that in yet, but whoever asked
-    /// the watcher knows it: a loss must not become a release afterwards.
+    /// Marks the hold as released, unless the session has already ended.
+    ///
+    /// Watchers can observe the end of the session before the task does, and a loss they have seen
+    /// must not turn into a release.
     fn mark_released(&self) -> HoldState {
         let connection = self.watcher.connection.state();
         self.shared.apply(HoldEvent::Connection(connection));
@@ -175,7 +189,7 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        // Nobody can ask any more; the node is dropped next, and the keeper stays until it is gone.
+        // `self.node` is dropped next, which deletes the node. The task runs until it is gone.
         if self.mark_released() == HoldState::Lost(LossReason::NodeDeleted) {
             self.node.mark_gone();
         }
@@ -183,8 +197,11 @@ impl Drop for Hold {
 }
 
 impl HoldWatcher {
-    /// The state, with the session asked anew: after a pause of the whole process the keeper may not have run yet. Silence
-    /// is a doubt while it lasts, and is not remembered: it ends when the server is heard, or becomes a change of the connection.
+    /// Returns the current state of the hold.
+    ///
+    /// Rechecks the session, because the task may not have run yet after a process pause. A silent
+    /// connection is reported as `Suspended` but not recorded, since either the server responds or
+    /// the connection state changes.
     pub(crate) fn state(&self) -> HoldState {
         let event = HoldEvent::Connection(self.connection.state());
         let published = *self.state.borrow();
@@ -196,7 +213,7 @@ impl HoldWatcher {
 }
 
 impl Shared {
-    /// Takes an input in; returns the state after it.
+    /// Applies an event and returns the new state.
     fn apply(&self, event: HoldEvent) -> HoldState {
         let session = self.stat.ephemeral_owner;
         let mut next = HoldState::Held;
@@ -204,7 +221,13 @@ impl Shared {
             next = state.transition(session, event);
             let changed = next != *state;
             if changed {
-                tracing::debug!(path = %self.path, %session, from = ?*state, to = ?next, "hold");
+                tracing::debug!(
+                    path = %self.path,
+                    session_id = %session,
+                    from = ?*state,
+                    to = ?next,
+                    "hold state changed"
+                );
                 *state = next;
             }
             changed
@@ -212,13 +235,14 @@ impl Shared {
         next
     }
 
-    /// Takes in that the node is not there. Whose fault that is, the connection tells.
+    /// Records that the node is gone. The connection state is applied first, so that an ended
+    /// session takes precedence as the reason.
     fn on_node_gone(&self, connection: ConnectionState) -> HoldState {
         self.apply(HoldEvent::Connection(connection));
         self.apply(HoldEvent::NodeGone)
     }
 
-    /// Takes in what a failed look says about the end of the hold; hands back what says nothing.
+    /// Applies a read error that implies the hold is lost, and returns any other error.
     fn on_read_error(&self, error: Error, connection: ConnectionState) -> Result<HoldState, Error> {
         match error.kind() {
             ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.on_node_gone(connection)),
@@ -231,16 +255,17 @@ impl Shared {
     }
 }
 
-/// The task.
+/// The background task that monitors a hold's node and session.
 struct HoldTask {
     shared: Arc<Shared>,
     connection: ConnectionMonitor,
     watch: Option<OneshotWatch>,
-    /// Here, so that it stops when the hold is lost even if its guard is kept.
+    /// Owned by the task, so that the heartbeat stops when the hold is lost even if the guard is
+    /// still alive.
     _heartbeat: QuorumHeartbeat,
 }
 
-/// A read of the own node under way, with a new watch where the old one is used up.
+/// An in-flight read of our node, which also sets a new watch if the previous one has fired.
 type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
 type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
 
@@ -254,17 +279,17 @@ impl HoldTask {
                 biased;
                 state = self.connection.changed() => {
                     self.shared.apply(HoldEvent::Connection(state));
-                    // Released or not: with its session the node is nobody's.
+                    // The node is gone with its session, whether or not the hold was released.
                     if state.session() != Some(session) {
                         return;
                     }
-                    // A look that was under way saw another connection.
+                    // Discard any in-flight read, which was sent on the previous connection.
                     pending_read = matches!(state, ConnectionState::Connected(_)).then(|| self.read_node());
                 }
                 event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
                     self.watch = None;
                     match event.kind {
-                        // The client says what became of the session before it ends watches.
+                        // The client updates the session state before it closes watches.
                         EventKind::Closed => {
                             self.shared.apply(HoldEvent::Connection(self.connection.state()));
                             return;
@@ -286,7 +311,7 @@ impl HoldTask {
         }
     }
 
-    /// Whether there is nothing left to keep watch over. A released hold is watched until its node is gone.
+    /// Returns whether the task can exit. A released hold is monitored until its node is gone.
     fn is_finished(&self, is_reading: bool) -> bool {
         match *self.shared.state.borrow() {
             HoldState::Lost(_) => true,
@@ -309,7 +334,7 @@ impl HoldTask {
         })
     }
 
-    /// Takes a look's result in; true if that is the end.
+    /// Applies the result of a read. Returns `true` if the task should exit.
     fn on_read_result(&mut self, result: ReadResult) -> bool {
         match result {
             Ok((node, watch)) if is_same_node(&self.shared.stat, &node.stat) => {
@@ -334,8 +359,9 @@ impl HoldTask {
             Err(error) => match self.shared.on_read_error(error, self.connection.state()) {
                 Ok(state) => state.is_final(),
                 Err(error) => {
-                    // The node cannot be read (its access list was changed): in doubt is all that can be said.
-                    let context = "the own node cannot be verified";
+                    // The node is unreadable (its ACL was changed), so a suspended hold stays
+                    // suspended.
+                    let context = "failed to verify ownership of a held node";
                     self.shared.client.report_background_error(context, error);
                     false
                 }

@@ -1,10 +1,14 @@
-//! Runs work under a hold and stops it in time; also the other futures that wait for a change of a hold.
+//! Futures that run work under a hold and cancel it in time, or wait for the hold's state to
+//! change.
 //!
-//! Several nodes that are held together, such as leases, count as one hold: it is lost with the first of them.
-//! [`stop`](super::stop) decides when to stop; here are the timer and the wakers. Invariants: each poll looks at the
-//! clock before the work takes a step and after its last step, so that a process that was paused, or work that blocked
-//! its thread, does not pass the moment unnoticed; the timer belongs to the runtime of the caller, not to that of the
-//! task which watches the hold.
+//! Nodes that are held together, such as leases, count as one hold, which is lost as soon as any of
+//! them is. [`stop`](super::stop) decides when to stop; this module provides the timer and wakers.
+//!
+//! Invariants:
+//!
+//! * The clock is checked before each poll of the work and after it completes, so neither a process
+//!   pause nor blocking work can miss the deadline unnoticed.
+//! * The timer runs on the caller's runtime, not the monitoring task's.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,18 +22,19 @@ use super::hold::HoldWatcher;
 use super::hold_state::HoldState;
 use super::stop::{StopReason, StopWhen};
 
-/// How often a doubt that is mere silence is looked at again: no event ends it.
+/// How often to recheck a suspended hold. No event signals that a silent connection has recovered.
 const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One or more holds, of which all are needed. Cheap to clone.
+/// One or more holds that are all required. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
 
-/// What a look found, or else after which time to look again without news; `None`: not before there are some.
+/// The result of checking a condition: `Err` with the value to return if it is met, otherwise the
+/// delay until the next check (`None` to wait for a change).
 type CheckResult<T> = Result<Option<Duration>, T>;
 
 impl HoldSet {
-    /// There must be at least one.
+    /// Creates a set from `holds`, which must not be empty.
     pub(crate) fn new(holds: impl Iterator<Item = HoldWatcher>) -> Self {
         Self(holds.collect())
     }
@@ -38,16 +43,18 @@ impl HoldSet {
         &self.0
     }
 
-    /// What is the case with all of them together, by the clock.
+    /// Returns the worst current state among the holds.
     pub(crate) fn state(&self) -> HoldState {
         let states = self.0.iter().map(HoldWatcher::state);
         states.fold(HoldState::Held, HoldState::worst)
     }
 
-    /// For how much longer nobody else can hold any of them; nothing once one is lost or released.
+    /// Returns for how much longer no other client can take any of the holds, or zero if one is
+    /// lost or released.
     pub(crate) fn safe_for(&self) -> Duration {
         let holds = self.0.iter().map(|hold| {
-            // The clock before the state: if that still speaks of this session, so did the clock.
+            // Read the clock first. If the state then still refers to this session, so did the
+            // clock.
             let (_, safe_for) = hold.connection.time_left();
             match hold.state() {
                 HoldState::Held | HoldState::Suspended => safe_for,
@@ -57,11 +64,13 @@ impl HoldSet {
         holds.min().unwrap_or_default()
     }
 
-    /// Runs `work` to its end, or drops it when it must stop; its result counts only if it came before that.
+    /// Runs `work` to completion, or drops it when `when` requires it to stop.
+    ///
+    /// The output is discarded if the work completes after that point.
     ///
     /// # Cancellation
     ///
-    /// As the work's own.
+    /// Cancel safe if `work` is.
     pub(crate) async fn run<F: Future>(
         &self,
         when: StopWhen,
@@ -70,8 +79,9 @@ impl HoldSet {
         let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
-            // A runtime that ends in the middle of a step gives nothing away before the step is done. It says that the client is
-            // closed before it looks for uses, and here it is the other way round: one of the two sees the other.
+            // The guards keep a runtime shutdown from closing the session in the middle of a poll.
+            // Shutdown marks the client closed and then checks for guards, while this takes the
+            // guards and then checks the state, so at least one side sees the other.
             let mut session_guards = self.0.iter().map(|hold| hold.client.session_guard());
             let _guards = (session_guards.next(), session_guards.collect::<Vec<_>>());
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
@@ -84,11 +94,12 @@ impl HoldSet {
         .await
     }
 
-    /// The earliest moment of all.
+    /// Returns the shortest time until any hold requires the work to stop.
     fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {
-            // The clock before the state: if that still speaks of this session, so did the clock.
+            // Read the clock first. If the state then still refers to this session, so did the
+            // clock.
             let (doubt_in, safe_for) = hold.connection.time_left();
             let remaining = when.time_until_stop(hold.state(), doubt_in, safe_for)?;
             earliest = earliest.into_iter().chain(remaining).min();
@@ -96,21 +107,21 @@ impl HoldSet {
         Ok(earliest)
     }
 
-    /// Waits for a state that `predicate` takes.
+    /// Waits until `predicate` returns `Some` for the current state.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(HoldState) -> Option<T>) -> T {
         self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
             .await
     }
 
-    /// Waits until the state is another one than `last`.
+    /// Waits until the state differs from `last`.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn next_state(&self, last: Option<HoldState>) -> HoldState {
         self.wait_until(|| match self.state() {
             state if Some(state) != last => Err(state),
@@ -123,8 +134,9 @@ impl HoldSet {
         .await
     }
 
-    /// Waits until `check` finds something, which it does by an `Err`. It is asked at each poll, when anything changes, and
-    /// after the time that it names itself.
+    /// Waits until `check` returns `Err`, and returns that value.
+    ///
+    /// `check` runs on every poll, on every change, and after the delay that it last returned.
     async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
         let mut wait = pin!(async {
             let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
@@ -154,9 +166,9 @@ impl HoldSet {
     }
 }
 
-/// What can change the state of one hold.
+/// The event sources that can change one hold's state.
 struct ChangeListener {
-    /// `None` once nothing more will be told.
+    /// `None` once the channel has closed.
     state: Option<watch::Receiver<HoldState>>,
     connection: Option<ConnectionMonitor>,
 }
@@ -197,7 +209,7 @@ impl ChangeListener {
     }
 }
 
-/// Waits for news of any.
+/// Waits until any of `listeners` sees a change.
 async fn any_changed(listeners: &mut [ChangeListener]) {
     if let [listener] = listeners {
         return listener.changed().await;

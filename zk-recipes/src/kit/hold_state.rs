@@ -1,9 +1,12 @@
-//! Is a lock (or anything else that a recipe holds) still held? The states of a hold, and the one function that changes
-//! them.
+//! The state machine of a hold: a lock, lease or leadership held by a recipe.
 //!
-//! The function is pure. A hold belongs to one node of one session. Invariants: *lost* and *released* are final; after
-//! *suspended* only a successful read of the node leads back to *held*; a hold of one session is lost in every other
-//! session.
+//! The transition function is pure. A hold is tied to one node in one session.
+//!
+//! Invariants:
+//!
+//! * `Lost` and `Released` are final.
+//! * Only a successful read of the node leads from `Suspended` back to `Held`.
+//! * Any change of session loses the hold.
 
 use std::fmt;
 
@@ -11,29 +14,35 @@ use zk_proto::SessionId;
 
 use super::connection::ConnectionState;
 
-/// Whether a hold can be relied on.
+/// The state of a held lock, lease or leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HoldState {
-    /// Connected, and the node was there, ours, when last heard of.
+    /// The client is connected, and still owned the node when it was last checked.
     Held,
-    /// In doubt: the connection is lost, silent for too long, or leads to a server that takes no writes; or it is back and the
-    /// node was not looked at yet, or may not be read any more. Nobody else holds before the server
-    /// ends the session, and when that is cannot be known here: stop what must not happen twice.
+    /// Ownership is in doubt.
+    ///
+    /// The connection is lost, has been silent for too long, or is to a read-only server; or the
+    /// client has reconnected but has not yet verified the node, or is no longer allowed to read
+    /// it.
+    ///
+    /// No other client can take over until the server expires the session, but this client cannot
+    /// know when that happens. Stop any work that requires mutual exclusion.
     Suspended,
-    /// Over, against our will. Final.
+    /// Ownership was lost involuntarily. This state is final.
     Lost(LossReason),
-    /// Let go by its owner, finally or with the node's end still on its way. Final.
+    /// The owner released it, although the node's deletion may still be in flight. This state is
+    /// final.
     Released,
 }
 
 impl HoldState {
-    /// Whether nothing can change any more.
+    /// Returns whether the state can no longer change.
     pub fn is_final(self) -> bool {
         matches!(self, Self::Lost(_) | Self::Released)
     }
 
-    /// What is known of several holds together: no more than of the worst of them.
+    /// Returns the worse of two states, which is the combined state of both holds.
     pub(crate) fn worst(self, other: Self) -> Self {
         let severity = |state| match state {
             Self::Held => 0,
@@ -48,7 +57,7 @@ impl HoldState {
         }
     }
 
-    /// The next state.
+    /// Returns the state after `event`, for a hold owned by `session`.
     pub(crate) fn transition(self, session: SessionId, event: HoldEvent) -> Self {
         if self.is_final() {
             return self;
@@ -59,7 +68,8 @@ impl HoldState {
                 Self::Lost(LossReason::SessionEnded)
             }
             HoldEvent::Connection(ConnectionState::Suspended(_)) => Self::Suspended,
-            // Back, but with what? Whoever was in doubt stays in doubt until the node was seen.
+            // Reconnecting is not enough: a suspended hold stays suspended until the node is
+            // verified.
             HoldEvent::Connection(_) => self,
             HoldEvent::NodeVerified => Self::Held,
             HoldEvent::NodeGone => Self::Lost(LossReason::NodeDeleted),
@@ -70,37 +80,42 @@ impl HoldState {
     }
 }
 
-/// What is learned of a hold.
+/// An input to the hold state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldEvent {
-    /// The session's connection changed.
+    /// The connection state changed.
     Connection(ConnectionState),
-    /// The node was read, over a connection that still stands: it is there and ours.
+    /// A read on the current connection confirmed that the node exists and is ours.
     NodeVerified,
-    /// The node is not there.
+    /// The node no longer exists.
     NodeGone,
-    /// The task that kept watch is no more.
+    /// The monitoring task was dropped.
     TaskDropped,
-    /// Somebody else is to have it: work under it has to end.
+    /// The hold is being handed over, so work under it must stop.
     HandedOver,
-    /// The owner lets go.
+    /// The owner released the hold.
     Released,
 }
 
-/// How something held was lost.
+/// The reason why a lock, lease or leadership was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LossReason {
-    /// The session expired, or this client stopped trusting it: its ephemeral nodes are gone or about to go.
+    /// The session expired, or this client presumes that it has. Its ephemeral nodes are gone or
+    /// about to be deleted.
     SessionEnded,
-    /// The node was deleted, by somebody else or by the server as the first that was heard of the end of the session.
+    /// The node was deleted, either by another client or by a session expiry that this client had
+    /// not yet noticed.
     NodeDeleted,
     /// The client was closed.
     ClientClosed,
-    /// The runtime that the hold was acquired on is gone, and with it the task that watched over it.
+    /// The runtime on which the hold was acquired shut down, along with the task that monitored it.
     RuntimeShutdown,
-    /// This process gave the leadership to somebody else, who has it when the last guard is gone; so to
-    /// [release](crate::Guard::release) that is no error. See [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over).
+    /// This process handed leadership over to another participant.
+    ///
+    /// The successor takes over once the last guard is gone, so [releasing](crate::Guard::release)
+    /// a guard in this state is not an error. See
+    /// [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over).
     HandedOver,
 }
 
@@ -110,7 +125,7 @@ impl fmt::Display for LossReason {
             Self::SessionEnded => "the session ended",
             Self::NodeDeleted => "its node was deleted",
             Self::ClientClosed => "the client was closed",
-            Self::RuntimeShutdown => "the runtime it was acquired on is gone",
+            Self::RuntimeShutdown => "the runtime it was acquired on shut down",
             Self::HandedOver => "the leadership was handed over",
         })
     }
@@ -220,7 +235,7 @@ mod tests {
         );
         assert_eq!(
             LossReason::RuntimeShutdown.to_string(),
-            "the runtime it was acquired on is gone"
+            "the runtime it was acquired on shut down"
         );
         assert_eq!(
             LossReason::HandedOver.to_string(),

@@ -1,17 +1,24 @@
-//! A node that is there for as long as this process wants it: made again in each session, and when somebody deletes it.
+//! A node that is re-created after session expiry or deletion for as long as its handle exists.
 //!
-//! [`Ownership::decide`] decides what to do about what is found at the path; it is pure. A task, the keeper, does it, and says in which
-//! [`NodeState`] the node is. This file does not know what the node is for. Invariants:
+//! [`Ownership::decide`] is a pure function that picks an action based on what exists at the path.
+//! A background [`NodeTask`] performs the action and publishes the [`NodeState`]. This module is
+//! independent of what the node is used for.
 //!
-//! * A node of this session is never deleted and made again: a lost connection alone changes nothing that others see.
-//! * The node of an earlier session is replaced in one transaction, so that others never miss it.
-//! * Two live clients with one path do not replace each other's node in turn: the one that came later has it.
-//! * Whatever is written or deleted was looked at with the same connection, and had the version that was seen: after a lost connection
-//!   the node may be that of another client.
-//! * A replacement has a different version than the node that it replaces, so that a write or
-//!   delete of the previous owner that is still in flight fails.
-//! * Of a node's data the newest that were asked for are written once. What others write into the node stays.
-//! * Data that a server refused to write into the node do not keep it from being made again.
+//! Invariants:
+//!
+//! * A node owned by the current session is never deleted and re-created, so connection loss alone
+//!   is invisible to other clients.
+//! * A node from an earlier session is replaced in a single transaction, so other clients never see
+//!   it missing.
+//! * Two live clients with the same path do not keep replacing each other's node. The later one
+//!   wins.
+//! * Writes and deletes are conditional on a version read over the same connection, because after
+//!   connection loss the node may belong to another client.
+//! * A replacement has a different version than the node it replaces, so an in-flight write or
+//!   delete from the previous owner fails.
+//! * The most recently requested data is written once. Data written by other clients is not
+//!   reverted.
+//! * Data that the server rejected does not prevent the node from being re-created.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -29,40 +36,45 @@ use super::connection::{ConnectionMonitor, ConnectionState};
 use super::node::MAX_DATA_BYTES;
 use crate::error::{Error, ErrorKind};
 
-/// The pause after a refusal; doubles up to the longest.
+/// The first delay after a rejected request. Doubles up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// The child that keeps a node with a time to live.
+/// The name of the child that keeps a TTL node alive.
 const TOUCH_CHILD_NAME: &str = "touch";
 
-const WRITE_FAILED: &str = "failed to write the data of a kept node";
+const WRITE_FAILED: &str = "failed to write data to a managed node";
 
-/// Whether a node that this process keeps is there for others.
+/// The state of a node that this process maintains.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// The node is not there, or not known to be. It is made as soon as a server takes it.
+    /// The node does not exist, or is not known to. It will be created as soon as possible.
     Absent,
-    /// The node is there, since this transaction: a node that was made again is another state.
+    /// The node exists and was created at this zxid. A re-created node therefore counts as a state
+    /// change.
     Present(Zxid),
-    /// The connection is lost. The node stays for as long as the session lives; that of no session stays anyway.
+    /// The connection is lost. An ephemeral node remains while its session is alive; other nodes
+    /// remain regardless.
     Suspended,
-    /// Another client has a node at this path, and came later. This one's is made again when that is gone.
+    /// Another client took over the path. This client re-creates its node once the other one is
+    /// gone.
     TakenOver,
-    /// A server refuses the node, or a node of another kind is in its place. It is tried again, less and less often.
+    /// The server rejected the node, or a node of a different kind exists at the path. Creation is
+    /// retried with backoff, or once the conflicting node is gone.
     Refused(Error),
-    /// Nobody keeps the node any more: it was given up, the client is closed, or its runtime has ended.
+    /// The node is no longer maintained, because it was closed or dropped, the client was closed,
+    /// or its runtime shut down.
     Closed,
 }
 
 impl NodeState {
-    /// Whether the node is there, as far as a client with a connection can know.
+    /// Returns whether the client is connected and the node is known to exist.
     pub fn is_present(&self) -> bool {
         matches!(self, Self::Present(_))
     }
 }
 
-/// Refusals are equal if their texts are.
+/// `Refused` states compare equal if their error messages do.
 impl PartialEq for NodeState {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
@@ -73,42 +85,43 @@ impl PartialEq for NodeState {
     }
 }
 
-/// What kind of node is kept.
+/// The lifetime of a managed node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeKind {
-    /// It ends with the session.
+    /// Deleted when the session ends, or when the handle is closed or dropped.
     Ephemeral,
-    /// It ends when it is given up.
+    /// Deleted when the handle is closed or dropped.
     Persistent,
-    /// It ends when it is [closed](ManagedNode::close), and stays if it is dropped.
+    /// Deleted when the handle is [closed](ManagedNode::close), but not when it is dropped.
     #[cfg_attr(
         not(feature = "discovery"),
-        expect(dead_code, reason = "only services are permanent")
+        expect(dead_code, reason = "only service discovery creates permanent nodes")
     )]
     Permanent,
-    /// It ends this long after it was given up, or after this process has ended.
+    /// Expires after this TTL once the handle is gone or the process has exited.
     Ttl(Duration),
 }
 
-/// What to do about what is found at the path.
+/// The action to take, given what exists at the path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     Create,
     Keep,
-    /// In one transaction.
+    /// Delete and re-create the node in one transaction.
     Replace,
-    /// Wait until the node is gone, which belongs to somebody who came later.
+    /// Wait for the node to be deleted, because a later client has taken over the path.
     Yield,
-    /// The same, for a node of another kind: to delete it could destroy what somebody needs.
+    /// Wait for the node to be deleted, because it is of a different kind and deleting it could
+    /// destroy data.
     Conflict,
 }
 
-/// Which nodes at the path are our own.
+/// The history needed to recognize our own nodes at the path.
 #[derive(Debug, Default)]
 struct Ownership {
-    /// Sessions in which we may have made a node that is still there.
+    /// The sessions in which we may have created a node that still exists.
     sessions: Vec<SessionId>,
-    /// Our node has been there once.
+    /// Whether our node has ever existed.
     was_present: bool,
 }
 
@@ -120,7 +133,8 @@ impl Ownership {
         match (kind, owner) {
             (NodeKind::Ephemeral, SessionId(0)) => Action::Conflict,
             (NodeKind::Ephemeral, owner) if owner == session => Action::Keep,
-            // Before our first node is there, whatever is there is that of an earlier process.
+            // Until our first node has been created, assume that any existing node was left by an
+            // earlier process.
             (NodeKind::Ephemeral, owner) if !self.was_present || self.sessions.contains(&owner) => {
                 Action::Replace
             }
@@ -130,30 +144,30 @@ impl Ownership {
         }
     }
 
-    /// A node is about to be made.
+    /// Records that a create is about to be sent in `session`.
     fn record_attempt(&mut self, session: SessionId) {
         if !self.sessions.contains(&session) {
             self.sessions.push(session);
         }
     }
 
-    /// Our node is there: none of an earlier session is.
+    /// Records that our node exists in `session`, which rules out nodes from earlier sessions.
     fn confirm(&mut self, session: SessionId) {
         self.sessions = vec![session];
         self.was_present = true;
     }
 }
 
-/// Data that were asked for, and how many were before them.
+/// The most recently requested data, with a generation that increments on each request.
 #[derive(Clone, Debug)]
 struct Desired {
     generation: u64,
     data: Bytes,
-    /// Whether the node is to go, not only its keeper.
+    /// Whether the handle was explicitly closed rather than dropped.
     is_closed: bool,
 }
 
-/// A call of `set_data`: the number of its data, and where to send its result.
+/// A pending `set_data` call: its generation and the channel for its result.
 type PendingWrite = (u64, oneshot::Sender<BackgroundResult>);
 
 #[derive(Clone, Debug)]
@@ -164,19 +178,18 @@ enum TaskStatus {
     Refused(Error),
 }
 
-/// A node that is kept. Dropping this gives it up in the background.
+/// A handle to a managed node. Dropping it releases the node in the background.
 #[derive(Debug)]
 pub(crate) struct ManagedNode {
     path: ZPathBuf,
-    /// The keeper gives the node up when this is gone.
+    /// Dropping this sender signals the task to release the node.
     desired: watch::Sender<Desired>,
     writes: mpsc::UnboundedSender<PendingWrite>,
-    /// The result of deleting the node.
     delete_result: oneshot::Receiver<BackgroundResult>,
     watcher: ManagedNodeWatcher,
 }
 
-/// Knows the state, and keeps nothing.
+/// A non-owning view of a managed node's state.
 #[derive(Clone, Debug)]
 pub(crate) struct ManagedNodeWatcher {
     kind: NodeKind,
@@ -185,7 +198,7 @@ pub(crate) struct ManagedNodeWatcher {
 }
 
 impl ManagedNode {
-    /// Starts to keep the node. Needs a runtime.
+    /// Starts maintaining the node. Must be called within a tokio runtime.
     pub(crate) fn start(client: &Client, path: ZPathBuf, kind: NodeKind, data: Bytes) -> Self {
         let (desired, desired_rx) = watch::channel(Desired {
             generation: 1,
@@ -236,11 +249,11 @@ impl ManagedNode {
         &self.watcher
     }
 
-    /// Waits until the node is there.
+    /// Waits until the node exists.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_created(&self) -> Result<(), Error> {
         let mut state = self.watcher.state();
         loop {
@@ -253,27 +266,29 @@ impl ManagedNode {
         }
     }
 
-    /// Writes the data, now or when the node is made, and waits until that is done.
+    /// Sets the node's data and waits until it is written, either now or when the node is created.
     ///
     /// # Cancellation
     ///
-    /// The data are still written. A failure becomes a background error.
+    /// If the future is dropped, the data is still written. A failure is then reported as a
+    /// background error.
     pub(crate) async fn set_data(&self, data: Bytes) -> Result<(), Error> {
         let (reply, result) = oneshot::channel();
         self.desired.send_modify(|desired| {
             desired.generation += 1;
             desired.data = data;
-            // Before the task can see the data. If the task has ended, `result` reports that.
+            // Enqueue before the task can see the new data. If the task has exited, `result`
+            // reports that.
             drop(self.writes.send((desired.generation, reply)));
         });
         result.await.map_err(|_| self.closed_error())?.into_result()
     }
 
-    /// Gives the node up, and waits until that is done.
+    /// Releases the node and waits for the task to finish.
     ///
     /// # Cancellation
     ///
-    /// Safe: the keeper goes on.
+    /// Cancel safe. The task completes the cleanup in the background.
     pub(crate) async fn close(self) -> Result<(), Error> {
         let Self {
             desired,
@@ -285,7 +300,7 @@ impl ManagedNode {
         drop(desired);
         let mut status = watcher.status;
         while status.changed().await.is_ok() {}
-        // Without a report the client was closed first.
+        // The task sends no result if the client was closed first.
         delete_result
             .await
             .map_or(Ok(()), BackgroundResult::into_result)
@@ -297,7 +312,7 @@ impl ManagedNode {
 }
 
 impl ManagedNodeWatcher {
-    /// By the client's clock, too.
+    /// Returns the current state, rechecking the session in case the task has not run yet.
     pub(crate) fn state(&self) -> NodeState {
         let connection = self.connection.state();
         if connection == ConnectionState::Closed || self.status.has_changed().is_err() {
@@ -308,7 +323,7 @@ impl ManagedNodeWatcher {
             TaskStatus::TakenOver => NodeState::TakenOver,
             TaskStatus::Refused(error) => NodeState::Refused(error),
             TaskStatus::Present(session, czxid) => match connection {
-                // A new session, in which it was not made yet.
+                // The node has not been re-created in the new session yet.
                 connection
                     if self.kind == NodeKind::Ephemeral
                         && connection.session() != Some(session) =>
@@ -321,11 +336,11 @@ impl ManagedNodeWatcher {
         }
     }
 
-    /// Waits until the state is another one than `last`.
+    /// Waits until the state differs from `last`.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn next_state(&self, last: Option<&NodeState>) -> NodeState {
         let (mut status, mut connection) = (self.status.clone(), self.connection.clone());
         loop {
@@ -335,7 +350,8 @@ impl ManagedNodeWatcher {
             if Some(&state) != last {
                 return state;
             }
-            // Once one of them has ended the state is `Closed`, and whoever has seen that does not ask again.
+            // This cannot spin: once either channel closes, the state is `Closed`, and callers stop
+            // after seeing that.
             tokio::select! {
                 biased;
                 _ = status.changed() => {}
@@ -345,10 +361,10 @@ impl ManagedNodeWatcher {
     }
 }
 
-/// The task.
+/// The background task that creates and maintains the node.
 struct NodeTask {
     client: Client,
-    /// For the end of a node that no session owns: it must not wait for a server for ever.
+    /// Used to delete non-ephemeral nodes, which must not wait forever for a server.
     bounded_client: Client,
     path: ZPathBuf,
     kind: NodeKind,
@@ -356,18 +372,18 @@ struct NodeTask {
     desired: watch::Receiver<Desired>,
     status: watch::Sender<TaskStatus>,
     new_writes: mpsc::UnboundedReceiver<PendingWrite>,
-    /// Calls that have no result yet, oldest first.
+    /// The `set_data` calls awaiting a result, oldest first.
     pending_writes: VecDeque<PendingWrite>,
-    /// The czxid of our node; `None` while there is none, or its create has no reply yet.
+    /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
-    /// Into which node the data with which number were written.
+    /// The node (by czxid) and data generation of the last write.
     written: Option<(Zxid, u64)>,
-    /// The newest data that the node has had.
+    /// The last data that was successfully written.
     last_data: Option<Bytes>,
-    /// The number of the last that were refused.
+    /// The generation of the last data that the server rejected.
     refused_generation: u64,
-    /// When the child of a node with a time to live was written last.
+    /// When the TTL node's touch child was last written.
     last_touch: Option<Instant>,
     backoff: Duration,
 }
@@ -388,7 +404,7 @@ impl NodeTask {
                 Err(AttemptError::Request(error)) if is_retryable(&error) => {}
                 Err(failure) => {
                     let error = Error::from_attempt(&self.path, failure);
-                    let context = "a node that is to be kept is refused";
+                    let context = "failed to create or maintain a managed node; retrying";
                     self.client.report_background_error(context, error.clone());
                     self.on_refused(error);
                     tokio::select! {
@@ -402,7 +418,7 @@ impl NodeTask {
         }
         let delete_result = self.delete_node().await;
         let delete_result = delete_result.map_err(|error| Error::from_client(&self.path, error));
-        let context = "failed to delete a node that is no longer kept";
+        let context = "failed to delete a managed node during cleanup";
         drop(delete_result_tx.send(BackgroundResult::new(&self.client, context, delete_result)));
     }
 
@@ -410,7 +426,7 @@ impl NodeTask {
         self.status.send_replace(status);
     }
 
-    /// Sends `result` to the calls up to `generation`, including those whose data were superseded.
+    /// Sends `result` to all calls up to `generation`, including those whose data was superseded.
     fn complete_writes(&mut self, generation: u64, result: &Result<(), Error>) {
         while let Ok(write) = self.new_writes.try_recv() {
             self.pending_writes.push_back(write);
@@ -427,7 +443,8 @@ impl NodeTask {
         }
     }
 
-    /// The data that the node is to have.
+    /// Returns the data to write, falling back to the last accepted data if the latest was
+    /// rejected.
     fn desired_data(&mut self) -> Desired {
         let mut desired = self.desired.borrow_and_update().clone();
         if let Some(last_data) = self
@@ -446,12 +463,12 @@ impl NodeTask {
         self.complete_writes(self.refused_generation, &Err(error));
     }
 
-    /// Looks at the path, does what follows from that, and waits until there is reason to look again.
+    /// Reconciles the node once, then waits until it needs to be checked again.
     async fn run_once(&mut self) -> Result<(), AttemptError> {
         let ConnectionState::Connected(session) = self.connection.wait_connected().await else {
             return Err(AttemptError::Closed);
         };
-        // What is decided in one session must not be done in the next, nor after a lost connection.
+        // A decision must not be carried out after connection loss or in a later session.
         let connection = self.connection.clone();
         let result = connection
             .run_while_connected(session, self.reconcile(session))
@@ -473,7 +490,10 @@ impl NodeTask {
             }
             (Action::Replace, Some(stat)) => self.replace(&client, session, stat.version).await,
             (Action::Yield, _) => {
-                tracing::warn!(path = %self.path, "another client has this node now");
+                tracing::warn!(
+                    path = %self.path,
+                    "another client took over the node; waiting for it to be deleted"
+                );
                 self.publish(TaskStatus::TakenOver);
                 changed.await;
                 Ok(())
@@ -482,12 +502,12 @@ impl NodeTask {
                 let kind = ErrorKind::NodeKindConflict {
                     ephemeral: self.kind != NodeKind::Ephemeral,
                 };
-                // No node of ours is left to delete.
+                // We no longer own a node that needs cleanup.
                 self.ownership.sessions.clear();
                 self.czxid = None;
                 self.desired.mark_unchanged();
                 self.on_refused(Error::new(self.path.as_str(), kind));
-                // Whoever wants other data from now on is told of the refusal, too.
+                // Also wake up on new data, so that later `set_data` calls receive the error.
                 tokio::select! {
                     biased;
                     _ = changed => {}
@@ -515,7 +535,7 @@ impl NodeTask {
         Ok(())
     }
 
-    /// Puts our node into the place of one that is ours, too, but ends with another session.
+    /// Atomically replaces an ephemeral node left by an earlier session.
     async fn replace(
         &mut self,
         client: &Client,
@@ -524,7 +544,8 @@ impl NodeTask {
     ) -> Result<(), AttemptError> {
         self.ownership.record_attempt(session);
         let desired = self.desired_data();
-        // A new node has version 0. If the old one has too, a write makes them differ.
+        // A new node has version 0. If the old one does too, add a write so that the versions
+        // differ.
         let mut bump = version == 0;
         let replaced = loop {
             let is_too_large = bump && 2 * desired.data.len() > MAX_DATA_BYTES;
@@ -549,7 +570,7 @@ impl NodeTask {
         };
         match replaced {
             Ok(results) => self.on_created(session, results.zxid(), desired),
-            // It went by itself, or was changed.
+            // The old node disappeared in the meantime. The next pass rechecks the path.
             Err(error) if error.error().is_no_node() => {}
             Err(error) => return Err(error.error().clone().into()),
         }
@@ -557,7 +578,8 @@ impl NodeTask {
     }
 
     fn on_created(&mut self, session: SessionId, czxid: Zxid, desired: Desired) {
-        // Also if another client has the path before the next look: that one came later.
+        // Confirm now, so that a client that takes the path before our next read counts as the
+        // later one.
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = Some(desired.data);
@@ -566,7 +588,7 @@ impl NodeTask {
         self.complete_writes(desired.generation, &Ok(()));
     }
 
-    /// Does what the node needs while it is there, until it is changed.
+    /// Writes new data and refreshes the TTL until the node's watch fires.
     async fn maintain(
         &mut self,
         client: &Client,
@@ -588,14 +610,14 @@ impl NodeTask {
                     }
                     Err(error) if error.is_no_node() => return Ok(()),
                     Err(error) if is_retryable(&error) => return Err(error.into()),
-                    // The node is there with other data, and whoever wanted these is told.
+                    // The node keeps its old data, and the caller receives the error.
                     Err(error) => {
                         self.refused_generation = desired.generation;
                         Err(Error::from_client(&self.path, error))
                     }
                 };
                 self.written = Some((czxid, desired.generation));
-                // The initial data have no caller that could receive an error.
+                // The initial data has no caller that could receive the error.
                 if let (1, Err(error)) = (desired.generation, &result) {
                     client.report_background_error(WRITE_FAILED, error.clone());
                 }
@@ -620,16 +642,17 @@ impl NodeTask {
         }
     }
 
-    /// Waits until other data are wanted than those that were looked at last.
+    /// Waits until new data is requested.
     async fn wait_data_change(&mut self) {
         if self.desired.changed().await.is_err() {
-            // The keeper is about to hear that from its own look at the handle.
+            // The handle was dropped. `run` detects that separately and cancels this future.
             std::future::pending().await
         }
     }
 
-    /// Writes the child whose presence keeps a node with a time to live, if it is time; returns when it is again. Half of the time to
-    /// live is left for lost connections.
+    /// Writes the child that keeps a TTL node alive, if due, and returns the next due time.
+    ///
+    /// Touching at half the TTL leaves the other half as a margin for connection loss.
     async fn touch(&mut self, client: &Client, ttl: Duration) -> Result<Instant, AttemptError> {
         if let Some(next) = self.last_touch.map(|last_touch| last_touch + ttl / 2)
             && next > Instant::now()
@@ -642,7 +665,7 @@ impl NodeTask {
         let touch = touch.mode(CreateMode::PersistentWithTtl).ttl(ttl);
         match touch.or_set_data().send().await {
             Ok(_) => {}
-            // The node itself is gone, as the watch says.
+            // The node itself was deleted, which the watch will report.
             Err(error) if error.is_no_node() => {}
             Err(error) => return Err(error.into()),
         }
@@ -650,7 +673,8 @@ impl NodeTask {
         Ok(now + ttl / 2)
     }
 
-    /// Deletes the node. That of a session which has ended goes without us.
+    /// Deletes the node if its kind requires it. The server deletes ephemeral nodes of ended
+    /// sessions.
     async fn delete_node(&mut self) -> Result<(), zk_client::Error> {
         let is_closed = self.desired.borrow().is_closed;
         match self.kind {
@@ -658,7 +682,8 @@ impl NodeTask {
             NodeKind::Permanent if !is_closed => Ok(()),
             NodeKind::Persistent | NodeKind::Permanent => {
                 if self.ownership.sessions.is_empty() {
-                    // Not made by us. One from before is to go, too, if somebody says so before it was looked at.
+                    // We never created or adopted the node. An explicit close still deletes a
+                    // preexisting one.
                     let found = match is_closed {
                         true => self.bounded_client.exists(&self.path).send().await?,
                         false => None,
@@ -700,7 +725,7 @@ impl NodeTask {
     }
 
     async fn delete_own(&self, client: &Client) -> Result<(), zk_client::Error> {
-        // A create that was given up may still be under way through another server.
+        // A canceled create may still be in flight through another server.
         client.sync(&self.path).await?;
         match client.exists(&self.path).send().await? {
             Some(stat) if self.ownership.sessions.contains(&stat.ephemeral_owner) => {
@@ -712,7 +737,7 @@ impl NodeTask {
     }
 }
 
-/// Whether another look at the path helps: a connection was lost, or somebody else was faster.
+/// Returns whether reconciling again may succeed, as after connection loss or a lost race.
 fn is_retryable(error: &zk_client::Error) -> bool {
     let code = error.code();
     let race_codes = [
@@ -758,7 +783,8 @@ mod tests {
         assert_eq!(decide(&ownership, CURRENT_SESSION), Action::Keep);
         assert_eq!(decide(&ownership, OLD_SESSION), Action::Replace);
         assert_eq!(decide(&ownership, OTHER_SESSION), Action::Yield);
-        // Made in a session that ended before the answer came: the next one finds it.
+        // If a session ends before its create is acknowledged, the next session still recognizes
+        // the node.
         ownership.record_attempt(OTHER_SESSION);
         assert_eq!(decide(&ownership, OTHER_SESSION), Action::Replace);
         assert_eq!(decide(&ownership, OLD_SESSION), Action::Replace);

@@ -1,37 +1,38 @@
-//! The parts that all recipes share. This page says which file decides what.
+//! Building blocks shared by all recipes.
 //!
-//! A recipe is a type that takes a client and a path. It has names for its nodes, a rule and options. Whatever more than one
-//! recipe has to decide is decided here:
+//! A recipe is a type that takes a client and a path, and defines its node names, ordering rules
+//! and options. Logic that more than one recipe needs lives here. Pure modules perform no I/O.
 //!
-//! | question | decided in | pure |
+//! | Module | Responsibility | Pure |
 //! |---|---|---|
-//! | What do known recipes name their nodes? | [`names`] | yes |
-//! | What does the number at the end of a node's name say? | [`sequence`] | yes |
-//! | Who waits for whom in a queue? The rule is a value, a [`Role`](order::Role) for each kind of node. | [`order`] | yes |
-//! | Is something still held? | [`hold_state`] | yes |
-//! | When must work under it stop? | [`stop`] | yes |
-//! | Is the client connected, suspended or without a session? | [`connection`] | |
-//! | Which requests are repeated, and for how long? | [`client_views`] | |
-//! | How long may a recipe wait for other clients? | [`wait_timeout`] | |
-//! | Is there exactly one node of ours, and none when nobody needs it any more? | [`node`] | |
-//! | Was a transaction done whose answer was lost? | [`commit_marker`] | |
-//! | Where does an error go if its caller was cancelled? | [`background_result`] | |
-//! | Who is in the queue? | [`queue`] | |
-//! | Who can be moved to the end of a queue? | [`movable`] | yes |
-//! | Is it our turn? | [`contender`] | |
-//! | What follows a lost session: queue again, or fail? | [`acquisition`] | |
-//! | Is the node that holds still there? | [`hold`] | |
-//! | Is a node there for as long as a process wants it? | [`managed_node`] | its decisions |
-//! | Are the children of a path, or is a node, as somebody waits for? | [`wait_until`] | |
-//! | What happens at a path or below it, in whatever session? | [`persistent_watch`] | |
-//! | What is below a path, in memory and equal to the server's? | [`tree_cache`] | all but its task |
-//! | Which children does a path have, with which data, and what is different since the last time? | [`children`] | |
-//! | When is work dropped, and who is told of a change? | [`hold_set`] | |
+//! | [`names`] | Node names used by known recipes | yes |
+//! | [`sequence`] | Parsing of sequence numbers in node names | yes |
+//! | [`order`] | Queue order, based on a [`Role`](order::Role) for each kind of node | yes |
+//! | [`hold_state`] | State machine of a held lock, lease or leadership | yes |
+//! | [`stop`] | When work under a hold must stop | yes |
+//! | [`connection`] | Connection state: connected, suspended or without a session | |
+//! | [`client_views`] | Retry policies | |
+//! | [`wait_timeout`] | Timeouts for waiting on other clients | |
+//! | [`node`] | Exactly-once creation and cleanup of our own nodes | |
+//! | [`commit_marker`] | Resolving a transaction's outcome after a lost reply | |
+//! | [`background_result`] | Reporting errors whose caller was canceled | |
+//! | [`queue`] | Listing the contenders in a queue | |
+//! | [`movable`] | Marking contenders that can be moved to the back of a queue | yes |
+//! | [`contender`] | Waiting for our turn | |
+//! | [`acquisition`] | Requeueing or failing after session expiry | |
+//! | [`hold`] | Monitoring the holder's node | |
+//! | [`managed_node`] | Keeping a node alive across sessions | decision logic |
+//! | [`wait_until`] | Waiting for a condition on a node or its children | |
+//! | [`persistent_watch`] | Persistent watches that survive session expiry | |
+//! | [`tree_cache`] | In-memory cache of a subtree | all but its task |
+//! | [`children`] | Reading, caching and diffing a node's children | |
+//! | [`hold_set`] | Canceling work and waking waiters when a hold changes | |
 //!
-//! The files here report a request that fails, a session that ends and a node that is gone as a [`AttemptError`](attempt_error::AttemptError).
-//! Recipes turn it into an [`Error`](crate::Error), and whatever they hold into a [`Guard`](crate::Guard).
+//! These modules report a failed request, an ended session or a deleted node as an
+//! [`AttemptError`](attempt_error::AttemptError). Recipes convert it into an
+//! [`Error`](crate::Error), and wrap what they hold in a [`Guard`](crate::Guard).
 //!
-//! No recipe reads sequence numbers, sleeps between retries, or follows the session by itself.
+//! Recipes never parse sequence numbers, sleep between retries or track the session themselves.
 
 pub(crate) mod acquisition;
 pub(crate) mod attempt_error;

@@ -1,13 +1,16 @@
-//! Who can be moved to the end of a queue: whoever queues again when the node is deleted with which it waits. The node's name says so.
+//! Marking of contenders that can safely be moved to the back of a queue.
 //!
-//! Pure. The names are those that Curator makes, `_c_<uuid>-latch-<number>`, but the UUID is of version 8, whose bits are the program's
-//! own. Java programs, and whoever else does not know this, write random UUIDs, which are of version 4. So nobody is taken for movable
-//! who is not.
+//! A contender is *movable* if it requeues when its node is deleted while it waits. This is encoded
+//! in the node name, which follows Curator's format, `_c_<uuid>-latch-<number>`, but uses a version
+//! 8 (custom) UUID. Java Curator and other clients use random version 4 UUIDs, so they are never
+//! mistaken for movable.
+//!
+//! This module performs no I/O.
 
 use uuid::{Builder, Uuid};
 use zk_client::protected;
 
-/// The UUID for the name of one node of somebody who is movable, or is not.
+/// Returns a fresh UUID for a node name, encoding whether the contender is movable.
 pub(crate) fn new_id(movable: bool) -> Uuid {
     let random = protected::random_id();
     if movable {
@@ -17,7 +20,7 @@ pub(crate) fn new_id(movable: bool) -> Uuid {
     }
 }
 
-/// Whether the one who made the node of this name is movable.
+/// Returns whether the node `name` belongs to a movable contender.
 pub(crate) fn is_movable(name: &str) -> bool {
     protected::id(name).is_some_and(|id| id.get_version_num() == 8)
 }
@@ -39,9 +42,9 @@ mod tests {
     #[test]
     fn name_without_v8_uuid_is_not_movable() {
         for name in [
-            // Curator's.
+            // A name created by Curator.
             "_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-0000000001",
-            // Made by hand, and with half a name.
+            // Manually created and malformed names.
             "latch-0000000001",
             "_c_",
             "_c_870f69b4-1c1e-8d0e-8a4b",

@@ -1,10 +1,13 @@
-//! A node of our own. It is created exactly once, also when replies are lost, and deleted when nobody needs it any more.
+//! An owned ephemeral node, created exactly once despite lost replies and deleted on drop.
 //!
-//! The client's protected create does the first part: a UUID in the name, the search for the node after a lost reply, the check
-//! of its owner, and the clean-up when the create is given up. From then on an [`OwnedNode`] owns the node. If the future or the
-//! guard that has it is dropped, or fails, or if its runtime ends, the client's background worker deletes the node, and repeats
-//! that after lost connections until the node or the session is gone. Every `Drop` of this crate ends here. This file does not know
-//! what the node is for.
+//! The client's protected create handles creation. It puts a UUID in the name, searches for the
+//! node after a lost reply, checks its owner, and cleans up if the create is canceled. After that,
+//! an [`OwnedNode`] owns the node.
+//!
+//! If the future or guard that holds it is dropped or fails, or its runtime shuts down, the
+//! client's background worker deletes the node, retrying across connection loss until the node or
+//! the session is gone. All drop-based cleanup in this crate ends up here, regardless of what the
+//! node is used for.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,15 +23,16 @@ use super::attempt_error::AttemptError;
 use super::children::child_path;
 use super::connection::{ConnectionMonitor, ConnectionState};
 
-/// How many bytes of data one request may write, into one node or several: what fits into the largest frame that servers accept by default,
-/// with room for paths and access lists.
+/// The maximum total data size of one request, across all nodes that it writes.
+///
+/// This is the server's default frame limit, minus room for paths and ACLs.
 pub(crate) const MAX_DATA_BYTES: usize = DEFAULT_MAX_FRAME_BYTES - (64 << 10);
-/// The version that servers take for any.
+/// The wildcard that matches any node version.
 pub(crate) const ANY_VERSION: i32 = -1;
 
-/// An ephemeral node of ours. Dropped, it is deleted in the background.
+/// An ephemeral node that is deleted in the background when dropped.
 #[derive(Debug)]
-#[must_use = "a node that is dropped at once is deleted"]
+#[must_use = "dropping an `OwnedNode` deletes the node"]
 pub(crate) struct OwnedNode {
     client: Client,
     path: ZPathBuf,
@@ -37,11 +41,13 @@ pub(crate) struct OwnedNode {
 }
 
 impl OwnedNode {
-    /// Creates `<parent>/_c_<id>-<name>`, with a number behind it if the mode says so, and missing parents as containers.
+    /// Creates `<parent>/_c_<id>-<name>`, with a sequence number if `mode` is sequential.
+    ///
+    /// Missing parents are created as containers.
     ///
     /// # Cancellation
     ///
-    /// Safe: the node is looked for and deleted in the background.
+    /// Cancel safe. The node is located and deleted in the background.
     pub(crate) async fn create(
         client: &Client,
         parent: ZPath<'_>,
@@ -64,25 +70,26 @@ impl OwnedNode {
         })
     }
 
-    /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose nodes have no other name.
+    /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names have no marker.
     ///
     /// # Cancellation
     ///
-    /// Safe: the node is deleted in the background.
+    /// Cancel safe. The node is deleted in the background.
     pub(crate) async fn create_unique(client: &Client, parent: ZPath<'_>) -> Result<Self, Error> {
         let path = child_path(parent, &random_id().to_string());
         let mut node = Self {
             client: client.clone(),
-            path: ZPathBuf::new(path).expect("a UUID is a name"),
+            path: ZPathBuf::new(path).expect("a UUID is a valid node name"),
             stat: Stat::default(),
             gone: AtomicBool::new(false),
         };
         let create = client.create(node.path(), client.default_data());
         let create = create.mode(CreateMode::Ephemeral).with_container_parents();
-        // Dropped from here on, the value deletes what may be there: nobody else has this name.
+        // If canceled from here on, dropping `node` deletes the path. That is safe because the name
+        // is unique.
         node.stat = match create.idempotent().send().await {
             Ok(created) => created.stat,
-            // The answer was lost, and somebody has written to the node before it was looked for.
+            // The reply was lost, and another client wrote to the node before the retry found it.
             Err(error) if error.is_node_exists() => {
                 let found = client.exists(node.path()).send().await?;
                 found.ok_or(error)?
@@ -92,12 +99,13 @@ impl OwnedNode {
         Ok(node)
     }
 
-    /// A node that a transaction is to create in this session, with a name that nobody else has. Where that fails for certain,
-    /// [`mark_gone`](Self::mark_gone) spares the attempt to delete it.
+    /// Takes ownership of a uniquely named node that a transaction will create in `session`.
+    ///
+    /// If the transaction definitely fails, call [`mark_gone`](Self::mark_gone) to skip the delete.
     pub(crate) fn planned(client: &Client, path: String, session: SessionId) -> Self {
         Self {
             client: client.clone(),
-            path: ZPathBuf::new(path).expect("a child of a path, with a name of ours"),
+            path: ZPathBuf::new(path).expect("the path is a valid parent plus a generated name"),
             stat: Stat {
                 ephemeral_owner: session,
                 ..Stat::default()
@@ -110,41 +118,42 @@ impl OwnedNode {
         self.path.as_path()
     }
 
-    /// The node's name below its parent.
     pub(crate) fn name(&self) -> &str {
         self.path.name().unwrap_or_default()
     }
 
-    /// As it was created; of one whose answer was lost, as it was found.
+    /// Returns the node's `Stat` at creation, or when it was found after a lost reply.
     pub(crate) fn stat(&self) -> &Stat {
         &self.stat
     }
 
-    /// The session that owns the node.
     pub(crate) fn session(&self) -> SessionId {
         self.stat.ephemeral_owner
     }
 
-    /// Notes that the node is gone: another one of its name is not ours.
+    /// Marks the node as deleted, so that drop does not delete a later node with the same name.
     pub(crate) fn mark_gone(&self) {
         self.gone.store(true, Ordering::Release);
     }
 
-    /// Deletes the node, through lost connections, for as long as its session lives. [`NodeGone`](AttemptError::NodeGone): somebody
-    /// else did.
+    /// Deletes the node, retrying across connection loss while its session is alive.
+    ///
+    /// Returns [`NodeGone`](AttemptError::NodeGone) if it was already deleted externally.
     ///
     /// # Cancellation
     ///
-    /// Safe: dropped after that, the node is deleted in the background.
+    /// Cancel safe. The node is deleted in the background when `self` is dropped.
     pub(crate) async fn delete(&self, connection: &ConnectionMonitor) -> Result<(), AttemptError> {
         self.delete_version(connection, ANY_VERSION).await
     }
 
-    /// The same, but only if nobody has written to the node since it was created; false if somebody has.
+    /// Like [`delete`](Self::delete), but returns `false` without deleting if the node was modified
+    /// since its creation.
     ///
     /// # Cancellation
     ///
-    /// Safe: dropped after that, the node is deleted in the background, whoever has written to it.
+    /// Cancel safe. The node is deleted in the background when `self` is dropped, even if it was
+    /// modified.
     pub(crate) async fn delete_if_unmodified(
         &self,
         connection: &ConnectionMonitor,
@@ -171,7 +180,7 @@ impl OwnedNode {
             .await
         {
             Ok(deleted) => deleted,
-            // What a client was asked for before it was closed it still does, or says that it did not.
+            // A closing client still completes or fails the requests submitted before the close.
             Err(ConnectionState::Closed) => delete.await,
             Err(_) => return Err(AttemptError::SessionEnded),
         };
@@ -189,8 +198,8 @@ impl OwnedNode {
     }
 }
 
-/// Whether a node that was read is the one that was created: a name can be taken again by somebody else, an owner and a creation
-/// cannot.
+/// Returns whether `found` is the node that was created. A name can be reused, but the owner and
+/// czxid cannot.
 pub(crate) fn is_same_node(created: &Stat, found: &Stat) -> bool {
     found.ephemeral_owner == created.ephemeral_owner && found.czxid == created.czxid
 }

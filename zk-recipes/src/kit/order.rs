@@ -1,13 +1,17 @@
-//! Whose turn is it? From the children of a path and the name of our own node, the functions here say whether our node holds,
-//! which one other node it has to wait for, or that it is gone.
+//! Ordering of the contenders in a queue.
 //!
-//! They are pure, and every recipe with a queue uses them. They know names, and times of creation where names do not tell
-//! the order; they know no client and no watch. Invariants:
+//! Given the children of a path and the name of our node, these functions determine whether our
+//! node holds the lock, must wait for another node, or is gone. They are pure and shared by all
+//! queue-based recipes. They use only node names, plus czxids once the sequence counter has
+//! overflowed.
 //!
-//! * The order is that of creation. It is the same for every client, at any time.
-//! * Children that are no contenders never count: one of them would block everybody, or let two clients hold the lock.
-//! * Each waiter waits for exactly one node, the last of those that have to go first. So one release wakes one waiter, or those
-//!   that may hold together.
+//! Invariants:
+//!
+//! * Contenders are ordered by creation. All clients see the same order at all times.
+//! * Children that are not contenders are ignored. Counting one could block all clients or let two
+//!   hold the lock.
+//! * Each waiter waits for exactly one node, the last of those that block it. A release therefore
+//!   wakes a single waiter, or a group that can hold the lock together.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +20,18 @@ use zk_proto::Zxid;
 use super::names::CONTENDER_NAMES;
 use super::sequence::{self, Sequence};
 
-/// What the nodes of one kind of contender are named, and whom they wait for: this value is the rule of a queue.
+/// A kind of contender, defined by its node name and by which contenders it waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Role {
-    /// What stands before the sequence number at the name's end.
+    /// The part of the node name directly before the sequence number.
     marker: String,
-    /// Whether several of this role hold together.
+    /// Whether several contenders with this role can hold the lock at once.
     is_shared: bool,
 }
 
 impl Role {
-    /// Waits for all who came first: a mutex, a writer, a candidate.
+    /// Creates a role that waits for all earlier contenders, such as a mutex, writer or leader
+    /// candidate.
     pub(crate) fn exclusive(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
@@ -34,7 +39,7 @@ impl Role {
         }
     }
 
-    /// Waits for the exclusive ones who came first: a reader.
+    /// Creates a role that waits only for earlier exclusive contenders, such as a reader.
     pub(crate) fn shared(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
@@ -43,33 +48,31 @@ impl Role {
     }
 }
 
-/// Which children of a path take part, by their names.
+/// The roles that participate in a queue, which determine the children that count as contenders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueueRules {
     own: Role,
     others: Vec<Role>,
-    /// Whether no other recipe may use the same path.
+    /// Whether to fail if a different recipe uses the same path.
     rejects_other_recipes: bool,
 }
 
-/// When children were created, of those whose [numbers do not tell](Sequence::is_ordered).
+/// The czxids of children that [cannot be ordered by sequence number](Sequence::is_ordered).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Czxids(BTreeMap<String, Zxid>);
 
 impl Czxids {
-    /// Notes the `czxid` of a child.
     pub(crate) fn insert(&mut self, name: impl Into<String>, czxid: Zxid) {
         self.0.insert(name.into(), czxid);
     }
 
-    /// What was noted last.
     pub(crate) fn get(&self, name: &str) -> Option<Zxid> {
         self.0.get(name).copied()
     }
 
-    /// Forgets all children but these.
+    /// Removes all entries except those for `children`.
     pub(crate) fn retain<'c>(&mut self, children: impl IntoIterator<Item = &'c str>) {
-        // Most often there is the own one alone.
+        // Fast path: usually only our own node is present.
         if self.0.len() < 2 {
             return;
         }
@@ -81,21 +84,24 @@ impl Czxids {
     }
 }
 
-/// The order cannot be told by names: the `czxid` of these children is needed. [Learn](Czxids::insert) it and ask again; one that
-/// is not there any more is to be left out.
+/// The children whose czxids are needed to determine the order.
+///
+/// The caller should [insert](Czxids::insert) them and retry, omitting any children that no longer
+/// exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingCzxids<'c>(pub(crate) Vec<&'c str>);
 
-/// A node's rank in the order of creation.
+/// A node's rank in creation order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// Created while the parent's counter went up.
+    /// Created before the parent's sequence counter overflowed.
     BySequence(i32),
-    /// Created later. Several of one transaction have their numbers' order, as far as they have one.
+    /// Created after the overflow. Nodes from the same transaction are ordered by their wrapped
+    /// sequence numbers.
     ByCzxid(Zxid, u32),
 }
 
-/// A contender among others. Of two that somebody gave one rank, the name decides for everybody alike.
+/// A contender with its rank. Ties are broken by name, so that all clients agree on the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked<'c> {
     rank: Rank,
@@ -105,7 +111,8 @@ struct Ranked<'c> {
 
 impl Ranked<'_> {
     fn waits_for(&self, other: &Self) -> bool {
-        // A reader with a writer's number is that writer, which goes on as a reader. Neither waits for the other.
+        // A reader with the same sequence number as a writer is that writer's downgrade. Neither
+        // waits for the other.
         let is_downgrade = self.rank == other.rank
             && self.is_shared != other.is_shared
             && matches!(self.rank, Rank::BySequence(_));
@@ -113,16 +120,16 @@ impl Ranked<'_> {
     }
 }
 
-/// A contender's place in the queue.
+/// A contender in the sorted queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QueueEntry<'c> {
     pub(crate) name: &'c str,
-    /// The place of the last one that it waits for, from 0; `None` for whoever holds.
+    /// The index of the last contender that blocks this one; `None` for a holder.
     pub(crate) waits_for: Option<usize>,
 }
 
 impl QueueRules {
-    /// Those of one role.
+    /// Creates rules for a queue with the single role `own`.
     pub(crate) fn new(own: Role) -> Self {
         Self {
             own,
@@ -131,27 +138,30 @@ impl QueueRules {
         }
     }
 
-    /// Counts those of another role as well. All sequential children of a path draw from one counter, so they have one order.
+    /// Adds another role to the queue. All sequential children of a path share one counter, so they
+    /// are ordered across roles.
     #[must_use]
     pub(crate) fn with_role(mut self, other: Role) -> Self {
         self.others.push(other);
         self
     }
 
-    /// Refuses to take part behind the nodes of all other known recipes: they and ours do not wait for each other, and both would hold.
+    /// Rejects queueing behind nodes of other known recipes. The two would not wait for each other,
+    /// so both would hold the lock.
     #[must_use]
     pub(crate) fn reject_other_recipes(mut self) -> Self {
         self.rejects_other_recipes = true;
         self
     }
 
-    /// Whether no other recipe may use the same path.
     pub(crate) fn rejects_other_recipes(&self) -> bool {
         self.rejects_other_recipes
     }
 
-    /// A child of another recipe, if that must not use the same path, and was there before `own_name`. Whoever came second is wrong here,
-    /// and whoever holds already goes on.
+    /// Returns a child of a conflicting recipe that was created before `own_name`, if other recipes
+    /// are rejected.
+    ///
+    /// Only the later arrival fails, so an existing holder is unaffected.
     pub(crate) fn find_conflict<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -161,7 +171,7 @@ impl QueueRules {
             return None;
         }
         let (_, own) = self.parse(own_name)?;
-        // Where numbers tell no order both are refused.
+        // If the sequence counter has overflowed for both nodes, both are rejected.
         let came_first = |other: Sequence| {
             !own.is_ordered() || (other.is_ordered() && other.number() < own.number())
         };
@@ -173,12 +183,13 @@ impl QueueRules {
         })
     }
 
-    /// The marker of our own nodes.
     pub(crate) fn marker(&self) -> &str {
         &self.own.marker
     }
 
-    /// The name of a node of ours in the place of another contender; `None` if that one's number does not tell its place.
+    /// Returns the name for a node of our role at the same position as the contender `name`.
+    ///
+    /// Returns `None` if the sequence number of `name` does not determine its position.
     pub(crate) fn name_at_position_of(&self, name: &str) -> Option<String> {
         let (_, number) = self.parse(name)?;
         let marker = self.marker();
@@ -187,13 +198,14 @@ impl QueueRules {
             .then(|| format!("{marker}{:010}", number.number()))
     }
 
-    /// Whether a child is a node of our own role.
+    /// Returns whether the child `name` has our role.
     pub(crate) fn has_own_role(&self, name: &str) -> bool {
         sequence::split(name, self.marker()).is_some()
     }
 
-    /// Whether the names that a server makes of our marker can be told from others, whatever their number: those of an
-    /// empty one, or of dashes, can not, and whoever looked for its own node would never find it.
+    /// Returns whether names built from our marker parse unambiguously for any sequence number.
+    ///
+    /// Markers that are empty or all dashes do not, so a contender would never find its own node.
     pub(crate) fn has_valid_marker(&self) -> bool {
         let marker = self.marker();
         let round_trips = |number: i32| {
@@ -206,33 +218,37 @@ impl QueueRules {
                 .all(round_trips)
     }
 
-    /// Whether nobody can come to stand ahead of a contender after its node was created. A writer that goes on as a reader does so, with
-    /// a node [in its place](Self::name_at_position_of).
+    /// Returns whether new nodes always join behind existing contenders.
+    ///
+    /// This is false if the queue has shared roles, because a downgrading writer inserts a reader
+    /// node [at its own position](Self::name_at_position_of).
     pub(crate) fn is_append_only(&self) -> bool {
         let mut roles = std::iter::once(&self.own).chain(&self.others);
         !roles.any(|role| role.is_shared)
     }
 
-    /// Whether a child takes part.
+    /// Returns whether the child `name` has any of the queue's roles.
     pub(crate) fn is_contender(&self, name: &str) -> bool {
         self.parse(name).is_some()
     }
 
-    /// Whether a newcomer of ours would wait for one of these.
+    /// Returns whether a new contender with our role would have to wait for any of `children`.
     pub(crate) fn would_block<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
         let mut roles = children.into_iter().filter_map(|name| self.parse(name));
         roles.any(|(role, _)| !(role.is_shared && self.own.is_shared))
     }
 
-    /// The child's role and number; `None` for a foreign child.
+    /// Returns the child's role and sequence number, or `None` if it is not a contender.
     fn parse(&self, name: &str) -> Option<(&Role, Sequence)> {
         std::iter::once(&self.own)
             .chain(&self.others)
             .find_map(|role| Some((role, sequence::split(name, &role.marker)?.1)))
     }
 
-    /// All contenders among `children`, first come first; [`MissingCzxids`], where more than one of them was created after the
-    /// parent's counter had come to its end.
+    /// Returns the contenders among `children` in queue order.
+    ///
+    /// Fails with [`MissingCzxids`] if several were created after the sequence counter overflowed
+    /// and their czxids are unknown.
     pub(crate) fn sort<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -242,17 +258,19 @@ impl QueueRules {
         let contenders = children.filter_map(|name| Some((self.parse(name)?, name)));
         let mut contenders = rank_all(contenders.collect(), czxids)?;
         contenders.sort_unstable();
-        let to_entry = |(to_entry, own): (usize, &Ranked<'c>)| QueueEntry {
+        let to_entry = |(index, own): (usize, &Ranked<'c>)| QueueEntry {
             name: own.name,
-            waits_for: contenders[..to_entry]
+            waits_for: contenders[..index]
                 .iter()
                 .rposition(|other| own.waits_for(other)),
         };
         Ok(contenders.iter().enumerate().map(to_entry).collect())
     }
 
-    /// How the node `own_name` stands among `children`; [`MissingCzxids`], where it is one of several that were created after the
-    /// parent's counter had come to its end.
+    /// Determines the position of the node `own_name` among `children`.
+    ///
+    /// Fails with [`MissingCzxids`] if it is one of several nodes created after the sequence
+    /// counter overflowed and their czxids are unknown.
     pub(crate) fn assess<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -270,7 +288,8 @@ impl QueueRules {
                 continue;
             };
             is_present |= name == own_name;
-            // Whoever has a number that tells its rank is ahead of all who have none.
+            // If our node predates the overflow, all overflowed nodes are behind it and can be
+            // ignored.
             if parsed.1.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
                 contenders.push((parsed, name));
             }
@@ -309,7 +328,7 @@ fn rank_all<'c>(
     let overflowed = contenders
         .iter()
         .filter(|((_, number), _)| !number.is_ordered());
-    // One alone is behind all others, whenever it was created.
+    // A single overflowed node is always last, so its czxid is not needed.
     if overflowed.clone().count() > 1 {
         let unknown = overflowed.filter(|(_, name)| czxids.get(name).is_none());
         let unknown: Vec<_> = unknown.map(|(_, name)| *name).collect();
@@ -334,25 +353,24 @@ fn rank_all<'c>(
         .collect())
 }
 
-/// What a contender has to do.
+/// Whether a contender has its turn or must wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn<'c> {
-    /// Its turn.
+    /// No contender blocks ours.
     Granted,
-    /// Not before this child is gone.
+    /// Our contender must wait until this child is deleted.
     WaitFor(&'c str),
-    /// The own node is not among the children: deleted, or gone with its session.
+    /// Our node is not among the children. It was deleted, or its session ended.
     NodeGone,
 }
 
-/// A standing, and what else the list of children told.
+/// Our contender's status, derived from a list of children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Assessment<'c> {
-    /// What to do.
     pub(crate) turn: Turn<'c>,
-    /// How many must go first; 0 where the own node is not there.
+    /// The number of contenders that block ours; 0 if our node is missing.
     pub(crate) position: usize,
-    /// A child that is no contender, if there is one: worth a warning, never waited for.
+    /// A child that is not a contender, if any. It warrants a warning but is never waited for.
     pub(crate) foreign: Option<&'c str>,
 }
 
@@ -371,13 +389,13 @@ mod tests {
     }
 
     fn names_of<'c>(queue: Result<Vec<QueueEntry<'c>>, MissingCzxids<'c>>) -> Vec<&'c str> {
-        let queue = queue.expect("names that tell");
+        let queue = queue.expect("sequence numbers have not overflowed, or all czxids are known");
         queue.into_iter().map(|contender| contender.name).collect()
     }
 
     fn mutex(children: &[&'static str], own_name: &str) -> Assessment<'static> {
         let found = locks().assess(children.iter().copied(), own_name, &Czxids::default());
-        found.expect("names that tell")
+        found.expect("sequence numbers have not overflowed")
     }
 
     #[test]
@@ -426,12 +444,12 @@ mod tests {
         let overflowed = "_c_a-latch-2147483647";
         assert_eq!(latches.find_conflict([overflowed, A], overflowed), Some(A));
         assert_eq!(locks().find_conflict([first, A], A), None);
-        // Whoever waits for latches may stand behind them.
+        // Latch nodes are not a conflict once they are a role in the queue.
         let strict = locks().reject_other_recipes();
         assert_eq!(strict.find_conflict([first, A], A), Some(first));
         let strict = strict.with_role(Role::exclusive("latch-"));
         assert_eq!(strict.find_conflict([first, A], A), None);
-        // Of whichever recipe they are.
+        // Every other known marker conflicts.
         for marker in CONTENDER_NAMES {
             let (before, after) = (
                 format!("id-{marker}0000000000"),
@@ -459,7 +477,8 @@ mod tests {
         assert_eq!(mutex(&["stray"], A).foreign, Some("stray"));
     }
 
-    /// On both servers: 2147483647 is given again and again, and what comes after it in 32 bits in between.
+    /// Both Apache ZooKeeper and `zk-server` repeat 2147483647 after the overflow, interspersed
+    /// with wrapped negative numbers.
     #[test]
     fn czxid_orders_contenders_after_sequence_overflow() {
         const SENIOR: &str = "_c_ffffffff-0000-4000-8000-000000000000-lock-2147483647";
@@ -473,7 +492,7 @@ mod tests {
             locks.assess(children, JUNIOR, &czxids),
             Err(MissingCzxids(vec![IN_FLIGHT, SENIOR]))
         );
-        // Whoever was counted does not need to know.
+        // A node created before the overflow needs no czxids.
         assert_eq!(mutex(&children, A).turn, Turn::Granted);
         czxids.insert(SENIOR, Zxid(7));
         czxids.insert(IN_FLIGHT, Zxid(8));
@@ -483,7 +502,7 @@ mod tests {
             let found = locks.assess(children, pair[1], &czxids).unwrap();
             assert_eq!(found.turn, Turn::WaitFor(pair[0]));
         }
-        // The first one behind the counted ones is last in any case.
+        // A single overflowed node is always last.
         let found = locks.assess([SENIOR, A], SENIOR, &Czxids::default());
         assert_eq!(found.unwrap().turn, Turn::WaitFor(A));
     }
@@ -551,11 +570,11 @@ mod tests {
 
     fn assess<'c>(rules: &QueueRules, children: &[&'c str], own_name: &str) -> (Turn<'c>, usize) {
         let found = rules.assess(children.iter().copied(), own_name, &Czxids::default());
-        let found = found.expect("names that tell");
+        let found = found.expect("sequence numbers have not overflowed");
         (found.turn, found.position)
     }
 
-    /// kazoo 649: a reader that looked at writers behind it would wait for them, and they for it.
+    /// kazoo 649: a reader that waited for later writers would deadlock with them.
     #[test]
     fn reader_waits_for_preceding_writer_and_writer_for_predecessor() {
         let queue = [
@@ -581,7 +600,8 @@ mod tests {
         assert_eq!(assess(&readers(), &others, others[1]), (Turn::Granted, 0));
     }
 
-    /// CURATOR-276, CURATOR-621: a writer that goes on as a reader has a reader's node with its own number.
+    /// CURATOR-276, CURATOR-621: a downgrading writer creates a reader node with the same sequence
+    /// number.
     #[test]
     fn curator_276_downgraded_writer_keeps_queue_position() {
         for (writer, reader) in [
@@ -590,7 +610,7 @@ mod tests {
         ] {
             let name = readers()
                 .name_at_position_of(writer)
-                .expect("a number that tells");
+                .expect("the sequence number has not overflowed");
             assert!(reader.ends_with(&name));
             let next = "n-__WRIT__0000000003";
             let both = [next, reader, writer];
@@ -602,7 +622,7 @@ mod tests {
         }
     }
 
-    /// There the order is that of creation, and a node that is made later is behind all others.
+    /// After the overflow, nodes are ordered by czxid, so a new node is always last.
     #[test]
     fn position_cannot_be_shared_after_sequence_overflow() {
         for name in ["__WRIT__2147483647", "__WRIT__-2147483648", "other"] {
@@ -613,17 +633,16 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(testkit::scaled(64, 256)))]
 
-        /// What the queue shows of a contender is what that one finds.
         #[test]
         fn sorted_queue_agrees_with_each_contenders_assessment(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {
             let names: Vec<_> = numbers.iter().enumerate().map(|(i, (number, is_reader))| {
                 format!("{i:02}-{}{number:010}", if *is_reader { "__READ__" } else { "__WRIT__" })
             }).collect();
             let all = || names.iter().map(String::as_str);
-            let queue = readers().sort(all(), &Czxids::default()).expect("names that tell");
+            let queue = readers().sort(all(), &Czxids::default()).expect("sequence numbers have not overflowed");
             for own in &queue {
                 let rules = if own.name.contains("__READ__") { readers() } else { writers() };
-                let found = rules.assess(all(), own.name, &Czxids::default()).expect("names that tell");
+                let found = rules.assess(all(), own.name, &Czxids::default()).expect("sequence numbers have not overflowed");
                 let expected = match own.waits_for {
                     None => Turn::Granted,
                     Some(index) => Turn::WaitFor(queue[index].name),
@@ -632,7 +651,8 @@ mod tests {
             }
         }
 
-        /// Nodes as a server names them, with its counter anywhere, seen by each of them.
+        /// Simulates server-generated names from any counter value, and checks each contender's
+        /// view.
         #[test]
         fn first_contender_holds_and_others_watch_predecessor(
             start in prop_oneof![0..i32::MAX, i32::MAX - 50..=i32::MAX],
@@ -642,7 +662,7 @@ mod tests {
             let (mut counter, mut in_flight) = (start, start);
             let mut czxids = Czxids::default();
             let mut names: Vec<String> = gaps.iter().enumerate().map(|(i, (gap, pipelined))| {
-                // What is on its way counts on; what is done does not go beyond the end.
+                // In-flight creates wrap around, while the committed counter saturates.
                 in_flight = if *pipelined { in_flight } else { counter };
                 let name = format!("_c_{:08x}-lock-{in_flight:010}", seed ^ (*gap as u64) ^ ((i as u64) << 32));
                 in_flight = in_flight.wrapping_add(*gap);

@@ -1,8 +1,9 @@
-//! A persistent watch that goes on in each new session.
+//! A persistent watch that is re-registered in each new session.
 //!
-//! Whatever may have gone by unseen shows as one [`Gap`](EventKind::Gap): while the connection was lost, between two sessions, and
-//! when more events came than wait for a reader. Whoever looks at the nodes after a gap has missed no last state. No task stands
-//! behind this: an event costs what it costs the client.
+//! A single [`Gap`](EventKind::Gap) event marks any period in which events may have been missed:
+//! connection loss, a session change or a buffer overflow. A consumer that re-reads the nodes after
+//! a gap never misses their final state. There is no background task, so events have no overhead
+//! beyond the client's.
 
 use std::fmt;
 use std::pin::Pin;
@@ -14,12 +15,12 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::attempt_error::AttemptError;
 
-/// How many events wait for a reader, unless a recipe says otherwise: some megabytes.
+/// The default number of buffered events, which amounts to a few megabytes.
 pub(crate) const DEFAULT_BUFFER_EVENTS: usize = 10_000;
 
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
 
-/// What is watched, and how.
+/// The path and options of a watch.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchScope {
     pub(crate) path: ZPathBuf,
@@ -28,7 +29,7 @@ pub(crate) struct WatchScope {
 }
 
 impl WatchScope {
-    /// A path and everything below it.
+    /// Returns a scope that covers `path` and all its descendants.
     pub(crate) fn recursive(path: ZPathBuf) -> Self {
         Self {
             path,
@@ -38,7 +39,7 @@ impl WatchScope {
     }
 }
 
-/// Dropping this removes the watch.
+/// A persistent watch that survives session expiry. Dropping it removes the watch.
 pub(crate) struct ManagedWatch {
     client: Client,
     scope: WatchScope,
@@ -52,7 +53,9 @@ enum WatchState {
 }
 
 impl ManagedWatch {
-    /// Is set when it is asked for the first event, which is a gap. `client` must be one that waits for a connection.
+    /// Creates a watch that registers on the first poll and yields a gap as its first event.
+    ///
+    /// `client` must retry until connected.
     pub(crate) fn new(client: Client, scope: WatchScope) -> Self {
         let state = WatchState::Registering(Box::pin(register(client.clone(), scope.clone())));
         Self {
@@ -62,11 +65,11 @@ impl ManagedWatch {
         }
     }
 
-    /// Is set now: everything from now on is told.
+    /// Registers the watch immediately, so that all later changes are reported.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. No watch is left behind.
     pub(crate) async fn start(client: Client, scope: WatchScope) -> Result<Self, AttemptError> {
         let state = WatchState::Active(register(client.clone(), scope.clone()).await?);
         Ok(Self {
@@ -80,7 +83,8 @@ impl ManagedWatch {
         self.scope.path.as_path()
     }
 
-    /// The next event, never an [`Closed`](EventKind::Closed). An error is the last item.
+    /// Polls for the next event, which is never [`Closed`](EventKind::Closed). An error ends the
+    /// stream.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -112,7 +116,7 @@ impl ManagedWatch {
     }
 }
 
-/// Sets the watch, in whatever session there is.
+/// Registers the watch, retrying across sessions.
 async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, AttemptError> {
     loop {
         let watch = client.watch(&scope.path).buffer(scope.buffer);
@@ -122,11 +126,11 @@ async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, 
         };
         match watch.send().await {
             Ok(watch) => return Ok(watch),
-            // The client's retries pause before the next attempt.
+            // The client's retry policy already delays the next attempt.
             Err(error) if error.is_transient() => {}
             Err(error) => {
                 return Err(match error.into() {
-                    // The client ends with its session.
+                    // A non-transient session expiry means that the client closes with its session.
                     AttemptError::SessionEnded => AttemptError::Closed,
                     other => other,
                 });
@@ -137,9 +141,9 @@ async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, 
 
 impl fmt::Debug for ManagedWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LastingWatch")
+        f.debug_struct("ManagedWatch")
             .field("scope", &self.scope)
-            .field("is_set", &matches!(self.state, WatchState::Active(_)))
+            .field("is_active", &matches!(self.state, WatchState::Active(_)))
             .finish_non_exhaustive()
     }
 }

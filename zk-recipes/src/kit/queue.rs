@@ -1,6 +1,7 @@
-//! A path whose children queue: who is there, in which order, and who waits for whom.
+//! A path whose children form a queue of contenders.
 //!
-//! It asks the server; [`order`](super::order) decides the order. Waiting is in [`contender`](super::contender).
+//! This module reads the queue from the server. [`order`](super::order) determines the order, and
+//! [`contender`](super::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,36 +26,36 @@ use super::wait_timeout::REPLY_TIMEOUT;
 use crate::error::{Error, ErrorKind};
 use crate::participant::{Explanation, Participant};
 
-/// How many nodes are asked about at once.
+/// The maximum number of pipelined node reads.
 const MAX_CONCURRENT_READS: usize = 256;
 
-/// A path whose children queue, and how we take part.
+/// A queue's path and our settings for joining it.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) client: Client,
-    /// For what fails without a server.
+    /// Used for queries that should fail if no server is reachable.
     pub(crate) bounded_client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) rules: QueueRules,
-    /// What our nodes hold; `None`: the client's default, asked at each create.
+    /// The data for our nodes; `None` uses the client's default data at the time of each create.
     data: Option<Bytes>,
-    /// Whether a wait fails with its session.
+    /// Whether a waiter fails instead of requeueing when its session or node is lost.
     pub(crate) fail_on_session_loss: bool,
     movable: bool,
     pub(crate) pending_releases: Arc<PendingReleases>,
 }
 
-/// What can be said of a queue beside its path and who takes part.
+/// The optional settings of a [`Queue`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueOptions {
     pub(crate) data: Option<Bytes>,
     pub(crate) fail_on_session_loss: bool,
-    /// Whether others may [move](super::movable) us to the end.
+    /// Whether other clients may [move](super::movable) our node to the back of the queue.
     pub(crate) movable: bool,
 }
 
 impl Queue {
-    /// Checks what it is given. Nothing is sent.
+    /// Validates the arguments and creates the queue, without sending any requests.
     pub(crate) fn new(
         client: &Client,
         path: &str,
@@ -94,24 +95,27 @@ impl Queue {
         self.path.as_path()
     }
 
-    /// What a new node of ours holds.
+    /// Returns the data for a new contender node.
     pub(crate) fn data(&self) -> Bytes {
         let given = self.data.clone();
         given.unwrap_or_else(|| self.client.default_data())
     }
 
-    /// For the name of one new node of ours.
+    /// Returns a fresh UUID for a contender node's name.
     pub(crate) fn new_id(&self) -> Uuid {
         new_id(self.movable)
     }
 
-    /// Whether whoever came now would have to wait.
+    /// Returns whether a new contender would have to wait.
     pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
         let children = self.children(&self.bounded_client).await?;
         Ok(self.rules.would_block(children.iter().map(String::as_str)))
     }
 
-    /// Whether this child holds now. For the log only: false where its name does not tell, or no server answers.
+    /// Returns whether `child` currently holds the lock.
+    ///
+    /// For logging only: returns `false` if the request fails or the order cannot be determined
+    /// from the names.
     pub(crate) async fn is_held_by(&self, child: &str) -> bool {
         let Ok(children) = self.children(&self.bounded_client).await else {
             return false;
@@ -124,20 +128,20 @@ impl Queue {
         })
     }
 
-    /// How many take part now.
+    /// Fetches the current number of contenders.
     pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
         let children = self.children(&self.bounded_client).await;
         let children = children.map_err(|error| Error::from_client(self.path(), error))?;
         Ok(self.count(&children))
     }
 
-    /// How many of these children take part.
+    /// Counts the contenders among `children`.
     pub(crate) fn count(&self, children: &[String]) -> u32 {
         let contenders = children.iter().filter(|name| self.rules.is_contender(name));
         u32::try_from(contenders.count()).unwrap_or(u32::MAX)
     }
 
-    /// The names of the children now; none where the parent is missing.
+    /// Lists the children. A missing parent has none.
     pub(crate) async fn children(&self, client: &Client) -> Result<Vec<String>, zk_client::Error> {
         match client.get_children(self.path()).send().await {
             Ok(children) => Ok(children.names),
@@ -146,8 +150,10 @@ impl Queue {
         }
     }
 
-    /// The node of a lease, if no other recipe may use this path, and a semaphore does whose leases are out. It asks only where both
-    /// children of a semaphore are among `children`.
+    /// Returns a lease node if a semaphore with outstanding leases uses this path and other recipes
+    /// are rejected.
+    ///
+    /// Sends a request only if `children` contains both of a semaphore's child nodes.
     pub(crate) async fn find_conflicting_lease(
         &self,
         children: &[String],
@@ -164,7 +170,7 @@ impl Queue {
             .await
         {
             Ok(found) => found.names,
-            // Deleted since, or of somebody whose leases are not for this client.
+            // The node was deleted in the meantime, or this client may not read the leases.
             Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {
                 return Ok(None);
             }
@@ -175,27 +181,29 @@ impl Queue {
         Ok(lease.map(|name| format!("{leases}/{name}")))
     }
 
-    /// All who take part, first come first, each as of one moment, and who does not.
+    /// Returns the contenders in queue order, and the children that are not contenders.
+    ///
+    /// Each node is read separately, so the result is not an atomic snapshot.
     pub(crate) async fn explain(&self) -> Result<Explanation, Error> {
         let result = self.read_explanation().await;
         result.map_err(|error| Error::from_client(self.path(), error))
     }
 
-    /// The node of the one who came first; `None` if nobody takes part.
+    /// Returns the path of the first contender, or `None` if the queue is empty.
     pub(crate) async fn first(&self) -> Result<Option<ZPathBuf>, zk_client::Error> {
         let (children, czxids) = self.list(&self.client).await?;
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
-        let queue = queue.expect("the order is clear");
+        let queue = queue.expect("`list` fetched all required czxids");
         let path = |name| {
             self.path
                 .join(name)
-                .expect("a server's names are well-formed")
+                .expect("child names from the server are valid")
         };
         Ok(queue.first().map(|first| path(first.name)))
     }
 
-    /// The names of the children, and what else has to be known for their order.
+    /// Lists the children, along with any czxids needed to order them.
     async fn list(&self, client: &Client) -> Result<(Vec<String>, Czxids), zk_client::Error> {
         let mut children = self.children(client).await?;
         let mut czxids = Czxids::default();
@@ -213,20 +221,22 @@ impl Queue {
         let (mut children, czxids, nodes) = loop {
             let (children, czxids) = self.list(&self.bounded_client).await?;
             let nodes = self.read_contenders(&children).await?;
-            // If all have gone since the list was read, others can have come before the last one went.
+            // If every listed contender is gone, list again. Others may have joined in the
+            // meantime, so the queue may never have been empty.
             if !nodes.is_empty() || self.count(&children) == 0 {
                 break (children, czxids, nodes);
             }
         };
-        // Without those that were gone when they were read: nobody waits for them.
+        // Drop the contenders that were deleted before they could be read, since they no longer
+        // block anyone.
         children.retain(|name| nodes.contains_key(name) || !self.rules.is_contender(name));
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
-        let queue = queue.expect("the order was clear, and nobody was added");
+        let queue = queue.expect("`list` fetched all required czxids and no child was added");
         let path = |name: &str| {
             self.path
                 .join(name)
-                .expect("a server's names are well-formed")
+                .expect("child names from the server are valid")
         };
         let participants = queue.iter().enumerate().filter_map(|(position, entry)| {
             let waits_for = entry.waits_for.map(|index| path(queue[index].name));
@@ -250,7 +260,7 @@ impl Queue {
         })
     }
 
-    /// The nodes of those who take part and are still there.
+    /// Reads the contender nodes among `children`, skipping deleted ones.
     async fn read_contenders(
         &self,
         children: &[String],
@@ -274,15 +284,20 @@ impl Queue {
         Ok(nodes)
     }
 
-    /// Reads when these children were created; returns those that are not there any more. A name is never given twice, so they
-    /// are gone for good.
+    /// Fetches the `missing` czxids and returns the children that no longer exist.
+    ///
+    /// Names are never reused, so those children cannot reappear.
     pub(crate) async fn fetch_czxids(
         &self,
         client: &Client,
         missing: &MissingCzxids<'_>,
         czxids: &mut Czxids,
     ) -> Result<BTreeSet<String>, zk_client::Error> {
-        tracing::debug!(path = %self.path, nodes = missing.0.len(), "numbers that tell no order any more");
+        tracing::debug!(
+            path = %self.path,
+            nodes = missing.0.len(),
+            "sequence counter overflowed; fetching czxids to order contenders"
+        );
         let mut gone = BTreeSet::new();
         for names in missing.0.chunks(MAX_CONCURRENT_READS) {
             let reads = names
@@ -306,28 +321,29 @@ impl Queue {
     }
 }
 
-/// Nodes of one instance of a recipe whose guards are gone already. They must not make an attempt fail that comes after.
+/// Tracks a recipe instance's released nodes, so that a pending delete does not fail the next
+/// attempt.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
 
 impl PendingReleases {
     fn states(&self) -> std::sync::MutexGuard<'_, Vec<watch::Receiver<HoldState>>> {
-        // Each change is one call.
+        // Poisoning is harmless because every update is a single call.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a hold, by the channel of its state, which closes when the node is gone.
+    /// Tracks a hold through its state channel, which closes once the node is gone.
     pub(crate) fn track(&self, state: watch::Receiver<HoldState>) {
         let mut states = self.states();
         states.retain(|state| state.has_changed().is_ok());
         states.push(state);
     }
 
-    /// Waits until the nodes are gone that are about to go.
+    /// Waits until the nodes of all released holds are deleted.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_deleted(&self, client: &Client) {
         let released: Vec<_> = self
             .states()
@@ -344,13 +360,14 @@ impl PendingReleases {
         tokio::select! {
             biased;
             () = deleted => {}
-            // A server that refuses the delete keeps the node until the session ends: not our time.
+            // If the server rejects the delete, the node stays until the session ends. Do not wait
+            // that long.
             () = connection.wait_connected_for(REPLY_TIMEOUT) => {}
         }
     }
 }
 
-/// Runs requests at the same time, sent in their order.
+/// Runs `requests` concurrently, sending them in order.
 async fn join_all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut requests: Vec<_> = requests.map(|request| (Box::pin(request), None)).collect();
     std::future::poll_fn(|cx| {

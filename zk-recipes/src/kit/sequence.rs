@@ -1,28 +1,27 @@
-//! The sequence number at the end of a node's name, and what it tells.
+//! Parsing of the sequence number at the end of a node name.
 //!
-//! Pure. A server writes it as `%010d` of a signed 32-bit counter that belongs to the parent.
+//! The server formats the parent's signed 32-bit counter as `%010d`.
 //!
-//! The counter of a parent grows with each create up to 2^31 - 1 and stays there, on Apache ZooKeeper as on `zk-server`.
-//! All later children have that same number, except for those that are created while earlier creates are still in
-//! process: they get the numbers that follow in 32 bits, from -2^31 up, and after them 2^31 - 1 again. So numbers from
-//! there on say nothing about the order. This is why [`Sequence`] has no `Ord`; [`order`](super::order) orders nodes.
+//! On both Apache ZooKeeper and `zk-server`, the counter grows with each create and saturates at
+//! 2^31 - 1. All later children get that same number, except for those created while earlier
+//! creates are still in flight, which wrap around and count up from -2^31. From then on, sequence
+//! numbers no longer reflect creation order. [`Sequence`] therefore does not implement `Ord`; use
+//! [`order`](super::order) to order nodes.
 
-/// The number that a server appended to a sequential node's name.
+/// The number that the server appended to a sequential node's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Sequence(i32);
 
 impl Sequence {
-    /// The number itself.
     pub(crate) const fn new(number: i32) -> Self {
         Self(number)
     }
 
-    /// The number as it was written.
     pub(crate) const fn number(self) -> i32 {
         self.0
     }
 
-    /// Reads a suffix, the whole of it: ten digits, or a sign and nine or ten digits.
+    /// Parses a complete suffix: ten digits, or a minus sign followed by nine or ten digits.
     pub(crate) fn parse(suffix: &str) -> Option<Self> {
         let digits = suffix.strip_prefix('-').unwrap_or(suffix);
         let negative = digits.len() != suffix.len();
@@ -41,7 +40,7 @@ impl Sequence {
             }
             number = number * 10 + i64::from(byte - b'0');
         }
-        // `%010d` never pads a ten-digit number: a leading zero there is not a server's work.
+        // `%010d` never pads a negative number to ten digits, so the server did not generate this.
         if negative && digits.len() == 10 && digits.starts_with('0') {
             return None;
         }
@@ -49,16 +48,21 @@ impl Sequence {
         i32::try_from(number).ok().map(Self)
     }
 
-    /// Whether nodes with such numbers were created in the order of the numbers, each before all others: true below 2^31 - 1.
+    /// Returns whether the number is in `0..i32::MAX`, where it reflects creation order.
+    ///
+    /// Nodes with such numbers were created before all other sequential children.
     pub(crate) const fn is_ordered(self) -> bool {
         0 <= self.0 && self.0 < i32::MAX
     }
 }
 
-/// Cuts a child's name at the `marker` that a sequence number follows to the end: what stands before the marker (empty, or a
-/// protected prefix, or what another client library writes there), and the number. The marker may be digits, too.
+/// Splits a name of the form `<prefix><marker><sequence>` into its prefix and sequence number.
+///
+/// The prefix may be empty, a protected-create prefix, or whatever another client library uses. The
+/// marker may contain digits.
 pub(crate) fn split<'a>(name: &'a str, marker: &str) -> Option<(&'a str, Sequence)> {
-    // From the end, by the two widths a number can have: the marker could be found among its digits.
+    // Try both possible suffix widths instead of searching for the marker, which could match inside
+    // the number.
     [10, 11].into_iter().find_map(|width| {
         let (head, suffix) = name.split_at_checked(name.len().checked_sub(width)?)?;
         let prefix = head.strip_suffix(marker)?;

@@ -1,36 +1,41 @@
-//! When must work under a hold stop? The three moments to choose from, and the function that says whether the chosen one
-//! has come.
+//! Policies for when work under a hold must stop.
 //!
-//! Pure. Invariants: a loss stops all work; work that stops at an earlier moment also stops at every later one.
+//! The logic is pure. A lost hold stops work under every policy, and each policy also stops at the
+//! thresholds of the more lenient ones.
 
 use std::time::Duration;
 
 use super::hold_state::{HoldState, LossReason};
 
-/// Until when work under something held goes on, once its session is not heard of any more. Each choice also stops at
-/// the moments below it:
+/// The point at which work under a lock is canceled once the session is in doubt.
 ///
-/// | | when | who else may hold |
-/// |---|---|---|
-/// | `Suspended` | the connection is lost or silent, or leads to a server that is cut off | nobody yet |
-/// | `MayHaveExpired` | the [safety deadline](zk_client::Client::safe_for) passes | somebody, from now on |
-/// | `Lost` | the session is known to be over; by the client's own clock, 4/3 of the timeout after the last word | somebody |
+/// Each variant also stops at the points listed after it:
 ///
-/// A doubt that ends before the chosen moment interrupts nothing.
+/// * `Suspended`: the connection is lost, silent, or to a server that is partitioned from its
+///   quorum. No other client can hold the lock yet.
+/// * `MayHaveExpired`: the [safety deadline](zk_client::Client::safe_for) passes. Another client
+///   may acquire the lock from this point on.
+/// * `Lost`: the session is known to have ended, or 4/3 of the session timeout has passed on the
+///   client's clock since the server last responded. Another client may already hold the lock.
+///
+/// If the session recovers before the chosen point, the work is not interrupted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopWhen {
-    /// At the first doubt. For work that is cheap to interrupt: each lost connection does.
+    /// Stop as soon as the session is in doubt. Every connection loss interrupts the work, so use
+    /// this only if that is cheap.
     Suspended,
-    /// At the last moment that is safe: before a server may have let somebody else in.
+    /// Stop at the last safe moment, before the server could grant the lock to another client.
     #[default]
     MayHaveExpired,
-    /// Not before the loss is certain. Until then another one may be at work at the same time, for a third of the session
-    /// timeout or more: only for work that this does not harm, or that is fenced by its token.
+    /// Stop only when the loss is certain.
+    ///
+    /// Another holder may run concurrently until then, for a third of the session timeout or more.
+    /// Use this only for work that tolerates the overlap or is protected by the fencing token.
     Lost,
 }
 
-/// Why work was stopped.
+/// The reason why work was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
     Suspended,
@@ -39,8 +44,11 @@ pub(crate) enum StopReason {
 }
 
 impl StopWhen {
-    /// For how long work may go on if nothing more is heard; `None`: until the state says otherwise. `doubt_in` and
-    /// `safe_for` are the session's.
+    /// Returns how long work may continue if the server stays silent, or `None` if only a state
+    /// change can stop it.
+    ///
+    /// `doubt_in` and `safe_for` are the times until the session is in doubt and until its safety
+    /// deadline.
     pub(crate) fn time_until_stop(
         self,
         state: HoldState,
@@ -70,7 +78,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(2);
     const LATER: Duration = Duration::from_secs(5);
 
-    /// What each of [`ALL`] says.
+    /// Returns the result for each policy in [`ALL`].
     fn times_until_stop(
         state: HoldState,
         doubt_in: Duration,
@@ -105,7 +113,7 @@ mod tests {
         }
     }
 
-    /// After a pause of the process the state is what it was, and the clock is not.
+    /// After a process pause, the deadline has passed but the state has not been updated yet.
     #[test]
     fn safety_deadline_stops_work_while_state_is_still_held() {
         let unnoticed = times_until_stop(HoldState::Held, Duration::ZERO, Duration::ZERO);

@@ -1,4 +1,4 @@
-//! A stream whose items come from an async function, one after the other.
+//! Streams whose items are produced by calling an async function repeatedly.
 
 use std::fmt;
 use std::pin::Pin;
@@ -6,10 +6,13 @@ use std::task::{Context, Poll, ready};
 
 type StepFuture<S, T> = Pin<Box<dyn Future<Output = Option<(T, S)>> + Send>>;
 
-/// Each step takes the source `S` and gives it back with the next item; `None` is the end.
+/// A stream that threads a source `S` through an async step function.
+///
+/// Each step consumes the source and returns it with the next item, or returns `None` to end the
+/// stream.
 pub(crate) struct Unfold<S, T> {
     step: fn(S) -> StepFuture<S, T>,
-    /// `None` after the end.
+    /// The step in progress, or `None` once the stream has ended.
     next: Option<StepFuture<S, T>>,
 }
 
@@ -21,7 +24,7 @@ impl<S, T> Unfold<S, T> {
         }
     }
 
-    /// An item is taken only when this returns it.
+    /// Polls for the next item. An item is consumed only when this call returns it.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let Some(next) = &mut self.next else {
             return Poll::Ready(None);
@@ -37,22 +40,22 @@ impl<S, T> Unfold<S, T> {
 
 impl<S, T> fmt::Debug for Unfold<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Series")
+        f.debug_struct("Unfold")
             .field("ended", &self.next.is_none())
             .finish_non_exhaustive()
     }
 }
 
-/// Makes a public type a stream of what its field `items` yields.
+/// Implements `Stream` and an inherent `next` method for a type by delegating to its `items` field.
 macro_rules! stream {
-    // With the parameters of the type. This comes first, because `for` can begin a type.
+    // The generic form. This arm must come first because `for` can also start a type.
     ($(#[$attr:meta])* for[$($parameters:tt)*] $type:ty, $item:ty) => {
         impl<$($parameters)*> $type {
             $(#[$attr])*
             ///
             /// # Cancellation
             ///
-            /// Safe: nothing is taken that is not returned.
+            /// Cancel safe. No item is lost if the future is dropped.
             pub async fn next(&mut self) -> Option<$item> {
                 std::future::poll_fn(|cx| self.items.poll_next(cx)).await
             }

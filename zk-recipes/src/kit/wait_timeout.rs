@@ -1,7 +1,8 @@
-//! A time limit for waiting that counts only the time for which other clients, or a missing connection, are the reason.
+//! A timeout that applies only to waiting for other clients or for a connection.
 //!
-//! The time that requests take does not count, so that a free lock is acquired even with a limit of zero. Requests have a
-//! [limit of their own](REPLY_TIMEOUT), because it takes long to notice that a server has fallen silent.
+//! Request round trips do not start the clock, so an uncontended lock can be acquired even with a
+//! zero timeout. Requests have a [separate timeout](REPLY_TIMEOUT) because the client is slow to
+//! detect an unresponsive server.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -10,15 +11,17 @@ use tokio::time::Instant;
 
 use super::connection::{ConnectionMonitor, ConnectionState};
 
-/// How long all requests of an attempt may take beyond what waiting is allowed. Far longer than they do, unless nobody answers.
+/// The total time allowed for the requests of one attempt, on top of the wait timeout.
+///
+/// This is far longer than the requests take unless the server is unresponsive.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait.
+/// A timeout whose clock starts at the first wait. The default never expires.
 #[derive(Debug, Default)]
 pub(crate) struct WaitTimeout {
-    /// `None`: for ever.
+    /// `None` means no timeout.
     duration: Option<Duration>,
-    /// The end of the limit, which begins with the first wait; `None` beyond what a clock can show.
+    /// Set on the first wait. Holds `None` if the deadline would overflow `Instant`.
     deadline: OnceLock<Option<Instant>>,
 }
 
@@ -30,7 +33,7 @@ impl WaitTimeout {
         }
     }
 
-    /// Says that others are waited for from now on, if not before; returns when that has to end.
+    /// Starts the clock if it is not already running, and returns the deadline.
     fn deadline(&self) -> Option<Instant> {
         let duration = self.duration?;
         *self
@@ -42,17 +45,17 @@ impl WaitTimeout {
         self.duration.is_none()
     }
 
-    /// Whether there is no time to wait for others.
+    /// Returns `true` if the deadline has passed. Starts the clock if it is not already running.
     pub(crate) fn is_expired(&self) -> bool {
         self.deadline()
             .is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Waits until there is no time left to wait for others.
+    /// Waits until the deadline, starting the clock if it is not already running.
     ///
     /// # Cancellation
     ///
-    /// Safe: the limit runs on.
+    /// Cancel safe. The clock keeps running.
     pub(crate) async fn expired(&self) {
         match self.deadline() {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -60,11 +63,11 @@ impl WaitTimeout {
         }
     }
 
-    /// Does `work`, but for no longer than there is time to wait for a connection, and for answers.
+    /// Runs `work`, or returns `None` if it times out waiting for a connection or for replies.
     ///
     /// # Cancellation
     ///
-    /// As the work's own.
+    /// Cancel safe if `work` is.
     pub(crate) async fn run<T>(
         &self,
         connection: ConnectionMonitor,
@@ -77,8 +80,10 @@ impl WaitTimeout {
         }
     }
 
-    /// Waits until there is no time left to wait for a connection, nor for answers. Never, once the client is closed: whoever
-    /// waits is told so.
+    /// Completes when the wait for a connection or for replies times out.
+    ///
+    /// A closed client does not count as disconnected, so that the pending operation can report
+    /// that the client was closed.
     async fn expired_while_unresponsive(&self, mut connection: ConnectionMonitor) {
         let reply_timeout = async {
             match self

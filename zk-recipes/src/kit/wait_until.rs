@@ -1,7 +1,8 @@
-//! Waits until the children of a path, or one node, are as somebody wants them.
+//! Helpers that wait for a node, or its list of children, to satisfy a predicate.
 //!
-//! Reads with a watch, asks, waits for a change, and reads again; through lost connections and, unless the client view is bound to
-//! one session, through the end of the session. At most one watch at a time.
+//! Each helper reads with a watch, evaluates the predicate, and reads again when the watch fires.
+//! The wait survives connection loss, and also session expiry unless the client view is bound to
+//! one session. At most one watch is set at a time.
 
 use zk_client::{Client, EventKind, NodeData, OneshotWatch};
 use zk_proto::ZPath;
@@ -9,11 +10,13 @@ use zk_proto::ZPath;
 use super::attempt_error::AttemptError;
 use super::connection::{ConnectionMonitor, ConnectionState};
 
-/// Waits until `predicate` finds something among the names of the children; there are none where the path is missing.
+/// Waits until `predicate` returns `Some` for the child names of `path`.
+///
+/// A missing node is treated as having no children.
 ///
 /// # Cancellation
 ///
-/// Safe.
+/// Cancel safe.
 pub(crate) async fn children<T>(
     client: &Client,
     path: ZPath<'_>,
@@ -35,11 +38,13 @@ pub(crate) async fn children<T>(
     }
 }
 
-/// Waits until `predicate` finds something in the node; it is asked with `None` where the node is missing.
+/// Waits until `predicate` returns `Some` for the node at `path`.
+///
+/// The predicate receives `None` if the node does not exist.
 ///
 /// # Cancellation
 ///
-/// Safe.
+/// Cancel safe.
 pub(crate) async fn node<T>(
     client: &Client,
     path: ZPath<'_>,
@@ -61,7 +66,7 @@ pub(crate) async fn node<T>(
     }
 }
 
-/// Watches for the creation of a node that was missing; `None` if it is there by now.
+/// Sets a creation watch on a missing node. Returns `None` if the node has since been created.
 async fn watch_creation(
     client: &Client,
     path: ZPath<'_>,
@@ -70,7 +75,9 @@ async fn watch_creation(
     Ok(stat.is_none().then_some(created))
 }
 
-/// Waits for the event. After the end of the session the next one has to be waited for, and everything read again.
+/// Waits for the watch to fire.
+///
+/// If the session ended instead, waits for a new session so that the caller can read again.
 async fn wait_for_event(client: &Client, changed: OneshotWatch) -> Result<(), AttemptError> {
     if changed.await.kind == EventKind::Closed
         && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed

@@ -1,7 +1,7 @@
-//! Somebody who wants to lead: queues, leads, and can be asked about it meanwhile.
+//! The election participant shared by the leader latch and the leader selector.
 //!
-//! It uses the queue of [`kit`](crate::kit); what follows from what it learns is decided in [`state`](super::state). When to
-//! stop leading is not decided here, but by the latch or the selector.
+//! A candidate waits for leadership in a [`kit`](crate::kit) queue and tracks its progress with the
+//! state machine in [`state`](super::state). The latch or selector decides when to step down.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::participant::Participant;
 pub(super) struct Candidate {
     pub(super) queue: Arc<Queue>,
     pub(super) state: watch::Sender<CandidateState<Guard>>,
-    /// Taken by who hands the leadership over: of two at the same time one finds that it does not lead any more.
+    /// Serializes handovers, so that the second of two concurrent calls fails with `NotLeader`.
     handover_lock: tokio::sync::Mutex<()>,
 }
 
@@ -57,7 +57,7 @@ impl Candidate {
         }
     }
 
-    /// Takes in what was learned; returns the leadership that is to be given up.
+    /// Applies `event` to the state and returns the leadership guard to release, if any.
     pub(super) fn apply(&self, event: CandidateEvent<Guard>) -> Option<Guard> {
         let mut released = None;
         self.state
@@ -65,12 +65,14 @@ impl Candidate {
         released
     }
 
-    /// Waits for the next term, through lost sessions; `None` if others were to be waited for longer than `timeout` allows. The guard is
-    /// in the standing.
+    /// Waits until this candidate is elected, rejoining the queue after session expiry.
+    ///
+    /// Stores the leadership guard in `self.state` and returns a watcher for it, or `None` if
+    /// `timeout` expires while other participants are ahead.
     ///
     /// # Cancellation
     ///
-    /// Safe: the place in the queue is the campaign's.
+    /// Cancel safe. The queue node is owned by `acquisition`.
     pub(super) async fn wait_for_term(
         &self,
         acquisition: &mut Acquisition,
@@ -130,7 +132,8 @@ impl Candidate {
         let not_leader = || Error::new(self.queue.path().as_str(), ErrorKind::NotLeader);
         let term = term.ok_or_else(not_leader)?;
         let successor = set_successor(&self.queue, Some(term.path()), id).await?;
-        // Whoever owns the term gives it up when it is lost. If it has ended by itself, the successor is the next one all the same.
+        // Marking the term as lost makes its owner release it. If the term has already ended, the
+        // successor is still next in line.
         if let CandidateState::Leading(guard) = &*self.state.borrow()
             && guard.fencing_token() == term.fencing_token()
         {
@@ -151,11 +154,13 @@ impl Candidate {
     }
 }
 
-/// The states of somebody who wants to lead: the present one, then each change. From `state_changes()`. It ends when the latch is
-/// closed or dropped.
+/// A stream of [`LeaderState`] changes, returned by `state_changes()` on a latch or selector.
 ///
-/// The end of each term that was yielded is yielded too, with the reason. Terms, and states of them, that are over before the next one is
-/// asked for are left out.
+/// The stream yields the current state first, then each change. It ends when the latch is closed or
+/// dropped.
+///
+/// If the stream has yielded a term, it also yields the end of that term, with the reason. Terms
+/// and intermediate states that start and end between two polls are skipped.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {
@@ -163,7 +168,7 @@ pub struct LeaderStateChanges {
 }
 
 stream! {
-    /// The next state; `None` after the last.
+    /// Returns the next state, or `None` once the stream has ended.
     LeaderStateChanges, LeaderState
 }
 
@@ -196,117 +201,136 @@ async fn next_state((mut state_rx, mut reported): Source) -> Option<(LeaderState
     }
 }
 
-/// What can be asked of everybody who wants to lead. `$what` takes part.
+/// Implements the methods common to the latch and the selector. `$what` names the type in the
+/// generated docs.
 macro_rules! candidate {
     ($type:ty, $what:literal) => {
         impl $type {
-            /// The path whose children are those who want to lead.
+            /// Returns the election path, which is the parent of the participants' nodes.
             pub fn path(&self) -> zk_proto::ZPath<'_> {
                 self.candidate.queue.path()
             }
 
-            #[doc = concat!("Whether ", $what, " leads, as far as this client knows at this moment.")]
+            #[doc = concat!("Returns the last known leadership state of ", $what, ".")]
             #[doc(alias = "getState")]
             pub fn state(&self) -> crate::LeaderState {
                 self.candidate.state()
             }
 
-            /// Whether the state is `Leading`: neither in doubt nor lost.
+            /// Returns `true` if the state is `Leading`, meaning that leadership is held and is not
+            /// suspended.
             #[doc(alias = "hasLeadership")]
             pub fn is_leading(&self) -> bool {
                 self.state().is_leading()
             }
 
-            /// Follows the state: a stream that yields the present one first, and then every change, with the reason for each loss.
+            /// Returns a stream that yields the current state and then every change, including the
+            /// reason whenever leadership is lost.
             #[doc(alias = "addListener")]
             #[doc(alias = "LeaderLatchListener")]
             pub fn state_changes(&self) -> crate::LeaderStateChanges {
                 self.candidate.state_changes()
             }
 
-            /// All who want to lead, the leader first, then in the order in which they will. Their ids are
-            /// [`id`](crate::Participant::id).
+            /// Returns all participants in queue order, starting with the leader.
+            ///
+            /// Use [`Participant::id`](crate::Participant::id) to identify them.
             ///
             /// # Errors
             ///
-            /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) where this client may not read their
-            /// nodes, or if there is no connection for as long as its requests wait for one.
+            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
+            ///   participants' nodes, or times out waiting for a connection.
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             #[doc(alias = "getParticipants")]
             pub async fn participants(&self) -> Result<Vec<crate::Participant>, crate::Error> {
                 Ok(self.explain().await?.participants)
             }
 
-            /// Who leads now; `None` if nobody does.
+            /// Returns the current leader, or `None` if there is no leader.
             ///
             /// # Errors
             ///
-            /// As [`participants`](Self::participants).
+            /// Same as [`participants`](Self::participants).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             #[doc(alias = "getLeader")]
             pub async fn leader(&self) -> Result<Option<crate::Participant>, crate::Error> {
                 self.candidate.leader().await
             }
 
-            #[doc = concat!("How many are ahead of ", $what, " now, which is 0 for the leader; `None` while it has no place in the queue.")]
+            #[doc = concat!("Returns the number of participants ahead of ", $what, ".")]
+            ///
+            /// The leader has position 0. Returns `None` if this participant is not in the queue.
             ///
             /// # Errors
             ///
-            /// As [`participants`](Self::participants).
+            /// Same as [`participants`](Self::participants).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn position(&self) -> Result<Option<usize>, crate::Error> {
                 self.candidate.position().await
             }
 
-            /// Hands the leadership over to the first who waits and has this id. Returns that participant when it is the next in the queue and
-            /// the present term is over.
+            /// Transfers leadership to the first waiting participant with the given id.
             ///
-            /// The term is [lost](crate::LossReason::HandedOver), which drops the work in [`run`](crate::Guard::run). The other one leads when the
-            /// work and all guards of the term are dropped, not before. Should this process die meanwhile, it leads then; should it die
-            /// itself, whoever is behind it does. Those who waited ahead of it queue again at the end of the queue, so that each later term
-            /// has a greater token. So does this one.
+            /// Returns the successor once it is next in the queue and the current term has ended.
             ///
-            /// The other one may be a Java program, and so may those behind it. One that waits ahead of it would not be moved for certain, and
-            /// the request is refused.
+            /// The current term is [lost](crate::LossReason::HandedOver), which cancels any work in
+            /// [`run`](crate::Guard::run). The successor becomes leader only after that work and
+            /// all guards for the term have been dropped, or this process dies. If the successor
+            /// dies first, the participant after it becomes leader.
+            ///
+            /// This participant and any that were waiting ahead of the successor rejoin at the back
+            /// of the queue, so fencing tokens keep increasing from term to term.
+            ///
+            /// The successor and the participants after it may be Java Curator clients. A Java
+            /// client ahead of the successor cannot be moved reliably, so the handover is rejected
+            /// in that case.
             ///
             /// # Errors
             ///
-            /// This one leads on, and the queue is as it was:
+            /// These errors leave the current term and the queue unchanged:
             ///
-            /// * [`NotLeader`](crate::ErrorKind::NotLeader): it does not lead; also the later of two requests at the same time.
-            /// * [`ParticipantNotFound`](crate::ErrorKind::ParticipantNotFound): nobody who waits has this id, or not any more.
-            /// * [`NotMovable`](crate::ErrorKind::NotMovable): a Java program waits ahead of it, or a mutex or an older version of this crate.
+            /// * [`NotLeader`](crate::ErrorKind::NotLeader) if this participant is not the leader.
+            ///   The second of two concurrent handovers also fails this way.
+            /// * [`ParticipantNotFound`](crate::ErrorKind::ParticipantNotFound) if no waiting
+            ///   participant has this id.
+            /// * [`NotMovable`](crate::ErrorKind::NotMovable) if a Java client, a mutex or an older
+            ///   version of this crate is waiting ahead of the successor.
             ///
-            /// This one leads on, and the other one may be the next in the queue:
+            /// After these errors the current term continues, but the successor may already be next
+            /// in the queue:
             ///
-            /// * [`Request`](crate::ErrorKind::Request): the server refuses a request, or there is no connection for as long as requests wait
-            ///   for one. [`Closed`](crate::ErrorKind::Closed).
+            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request or the
+            ///   client times out waiting for a connection.
+            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: this one leads on, and the other one may be the next in the queue.
+            /// The outcome is unknown if the future is dropped. The current term continues, but the
+            /// successor may already be next in the queue.
             pub async fn hand_over(&self, id: &str) -> Result<crate::Participant, crate::Error> {
                 self.candidate.hand_over(id).await
             }
 
-            /// The participants for people to read, with what else is at the path.
+            /// Returns a human-readable report of the participants and any other nodes under the
+            /// election path.
             ///
             /// # Errors
             ///
-            /// As [`participants`](Self::participants).
+            /// Same as [`participants`](Self::participants).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn explain(&self) -> Result<crate::Explanation, crate::Error> {
                 self.candidate.queue.explain().await
             }

@@ -1,6 +1,7 @@
-//! `LeaderLatch`: takes part in an election from its start until it is closed.
+//! `LeaderLatch`, which participates in an election until it is closed.
 //!
-//! A task queues and leads; the latch and its guards own the leadership. The task ends when the latch does.
+//! A background task waits in the queue and rejoins it after a lost term. Leadership itself is
+//! owned by the latch and its guards. The task exits when the latch is closed or dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,10 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// Takes part in the election of a leader, from its start until it is closed or dropped. One of all who take part leads, first come
-/// first served. Same nodes as Curator's `LeaderLatch`, so Java and Rust programs can elect one leader among them.
+/// A leader election participant that stays in the election until it is closed or dropped.
+///
+/// Participants become leader one at a time, in the order they joined. The node layout matches
+/// Curator's `LeaderLatch`, so Java and Rust programs can join the same election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -33,10 +36,10 @@ use crate::kit::wait_timeout::WaitTimeout;
 ///
 /// let latch = LeaderLatch::builder(&client, "/app/leader").id("web-3").start()?;
 /// let term = latch.leadership().await?;
-/// // `run` stops the work before somebody else can lead.
-/// term.run(async { println!("web-3 leads, with token {}", term.fencing_token()) }).await?;
+/// // `run` cancels the work before another participant can become leader.
+/// term.run(async { println!("web-3 is leader, token {}", term.fencing_token()) }).await?;
 ///
-/// let leader = latch.leader().await?.expect("a leader");
+/// let leader = latch.leader().await?.expect("this latch was elected");
 /// assert_eq!(leader.id(), "web-3");
 /// drop(term);
 /// latch.close().await?;
@@ -45,9 +48,9 @@ use crate::kit::wait_timeout::WaitTimeout;
 ///
 /// # Terms
 ///
-/// A term begins when everybody who came before has left. It belongs to the session of the client. If that ends, or if somebody deletes
-/// the leader's node, the term is lost; the latch queues again, behind the others, and may lead another term later, with a greater
-/// [token](Guard::fencing_token).
+/// A term starts once all earlier participants have left, and is tied to the client's session. The
+/// term is lost if the session ends or the leader's node is deleted. The latch then rejoins at the
+/// back of the queue and may be elected again with a higher [fencing token](Guard::fencing_token).
 ///
 /// ```no_run
 /// # async fn serve(token: zk_recipes::FencingToken) {}
@@ -55,15 +58,16 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// loop {
 ///     let term = latch.leadership().await?;
 ///     if let Err(stopped) = term.run(serve(term.fencing_token())).await {
-///         eprintln!("{stopped}"); // and wait for the next term
+///         eprintln!("{stopped}"); // then wait for the next term
 ///     }
 /// }
 /// # }
 /// ```
 ///
-/// The latch keeps the leadership, whether or not anybody asks for it, and so does every guard of it: others can lead when the latch
-/// *and* the guards are gone. So work that runs under a guard is never side by side with that of the next leader, also when the latch is
-/// closed meanwhile.
+/// The latch holds leadership even if you never request a guard, and each guard holds it too.
+/// Another participant can become leader only after the latch *and* all of its guards are gone.
+/// Work running under a guard therefore never overlaps with the next leader's work, even if the
+/// latch is closed in the meantime.
 ///
 /// # Handing over
 ///
@@ -82,38 +86,40 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// # while latch.participants().await?.len() < 3 { tokio::task::yield_now().await; }
 /// let term = latch.leadership().await?;
 /// let work = term.run(std::future::pending::<()>());
-/// // web-3 is to lead, though web-2 has waited for longer.
+/// // Hand over to web-3, even though web-2 has waited longer.
 /// let (stopped, next) = tokio::join!(work, latch.hand_over("web-3"));
 /// assert_eq!(next?.id(), "web-3");
 /// assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Lost(LossReason::HandedOver)));
 ///
-/// drop(term); // now it leads
+/// drop(term); // web-3 now becomes leader
 /// # web_3.leadership().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// See [`hand_over`](Self::hand_over). Who takes no part can choose the next leader with
-/// [`LeaderObserver::set_successor`](crate::LeaderObserver::set_successor).
+/// See [`hand_over`](Self::hand_over) for details. A process outside the election can choose the
+/// next leader with [`LeaderObserver::set_successor`](crate::LeaderObserver::set_successor).
 ///
 /// # Other recipes on the same path
 ///
-/// Do not share a path between latches and other recipes: their nodes do not wait for each other. The latch that finds the node
-/// of a lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore before its own fails with [`RecipeConflict`](ErrorKind::RecipeConflict).
+/// Do not share a path between latches and other recipes, because they do not exclude each other. A
+/// latch fails with [`RecipeConflict`](ErrorKind::RecipeConflict) if it finds the node of a lock, a
+/// [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
 #[derive(Debug)]
 #[doc(alias = "LeaderElection")]
-#[must_use = "a latch that is dropped leaves the election"]
+#[must_use = "dropping the latch leaves the election"]
 pub struct LeaderLatch {
     candidate: Arc<Candidate>,
     id: String,
-    /// Returns its place in the queue when the candidate is closed. `None` once somebody waits for that.
+    /// The background task, which returns its `Acquisition` once the candidate is closed. Taken by
+    /// `close`.
     task: Option<JoinHandle<Acquisition>>,
 }
 
 candidate!(LeaderLatch, "this latch");
 
-/// Options of a [`LeaderLatch`]. From [`LeaderLatch::builder`].
+/// A builder for a [`LeaderLatch`], created by [`LeaderLatch::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it starts"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct LeaderLatchBuilder {
     client: Client,
     path: String,
@@ -121,23 +127,29 @@ pub struct LeaderLatchBuilder {
 }
 
 impl LeaderLatchBuilder {
-    /// By what the others know this latch: the name of the host, say. Empty by default. It is what the latch's node holds, and need
-    /// not be unique.
+    /// Sets the id that other participants see for this latch, such as the host name.
+    ///
+    /// The id is stored as the data of the latch's node and does not need to be unique. Defaults to
+    /// an empty string.
     #[doc(alias = "setId")]
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = id.into();
         self
     }
 
-    /// Starts to take part. Returns at once: the latch queues in the background, also if there is no connection yet.
+    /// Starts the latch and returns immediately.
+    ///
+    /// The latch joins the election in the background, waiting for a connection if necessary.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`TooLarge`](ErrorKind::TooLarge): the id is too long.
+    /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the id is too long.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime. The one that it is started on must outlive it: [`RuntimeShutdown`](LossReason::RuntimeShutdown).
+    /// Panics if called outside a tokio runtime. The runtime must outlive the latch, or the latch
+    /// fails with [`RuntimeShutdown`](LossReason::RuntimeShutdown).
     pub fn start(self) -> Result<LeaderLatch, Error> {
         let options = QueueOptions {
             data: Some(self.id.clone().into()),
@@ -157,20 +169,23 @@ impl LeaderLatchBuilder {
 }
 
 impl LeaderLatch {
-    /// Starts to take part, without an id.
+    /// Starts a latch on `path` with an empty id.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
-    /// As [`LeaderLatchBuilder::start`].
+    /// Same as [`LeaderLatchBuilder::start`].
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).start()
     }
 
-    /// Starts to describe a latch on `path`, the parent of the nodes of all who take part. It is made when needed, as a container.
+    /// Returns a builder for a latch on `path`.
+    ///
+    /// `path` is the parent of the participants' nodes. It is created on demand as a container
+    /// node.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> LeaderLatchBuilder {
         LeaderLatchBuilder {
             client: client.clone(),
@@ -179,24 +194,31 @@ impl LeaderLatch {
         }
     }
 
-    /// By what the others know this latch.
+    /// Returns the id that other participants see for this latch.
     #[doc(alias = "getId")]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Waits until this latch leads: at once if it does. The guard is one of the present term, which
-    /// [`lost`](Guard::lost) and [`run`](Guard::run) follow to its end. To release it leaves the leadership with the latch.
+    /// Waits until this latch is the leader and returns a guard for the current term.
+    ///
+    /// Returns immediately if the latch is already the leader. Use [`lost`](Guard::lost) or
+    /// [`run`](Guard::run) to react to the end of the term. Releasing the guard does not give up
+    /// leadership, which stays with the latch.
     ///
     /// # Errors
     ///
-    /// When the latch cannot go on: [`Closed`](ErrorKind::Closed), if the client is closed; [`Request`](ErrorKind::Request) if the server
-    /// refuses a request (no permission, the path is an ephemeral node, a quota); [`RecipeConflict`](ErrorKind::RecipeConflict);
-    /// [`Lost`](ErrorKind::Lost) if the runtime is gone that the latch was started on. Start another one.
+    /// All errors are permanent. Start a new latch to rejoin the election.
+    ///
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
+    ///   ACL or a quota, or because the path is an ephemeral node.
+    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if another kind of recipe is using the path.
+    /// * [`Lost`](ErrorKind::Lost) if the runtime that the latch was started on has shut down.
     ///
     /// # Cancellation
     ///
-    /// Safe: the latch keeps its place in the queue.
+    /// Cancel safe. The latch keeps its place in the queue.
     #[doc(alias = "await")]
     pub async fn leadership(&self) -> Result<Guard, Error> {
         loop {
@@ -206,19 +228,21 @@ impl LeaderLatch {
         }
     }
 
-    /// As [`leadership`](Self::leadership), but waits for `timeout` at most; `None` when the time is up. The latch keeps its place in the
-    /// queue.
+    /// Like [`leadership`](Self::leadership), but returns `None` if the latch is not elected within
+    /// `timeout`.
     ///
-    /// Only waiting counts: for others who came first, and for a connection. The requests that it takes do not, unless a server does not
-    /// answer for five seconds.
+    /// The latch keeps its place in the queue after a timeout.
+    ///
+    /// The timeout applies only to waiting for earlier participants or for a connection. Request
+    /// round trips do not count against it, unless the server is unresponsive for five seconds.
     ///
     /// # Errors
     ///
-    /// As [`leadership`](Self::leadership).
+    /// Same as [`leadership`](Self::leadership).
     ///
     /// # Cancellation
     ///
-    /// As [`leadership`](Self::leadership).
+    /// Cancel safe. The latch keeps its place in the queue.
     pub async fn leadership_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
         let wait_timeout = WaitTimeout::new(timeout);
         let connection = ConnectionMonitor::new(&self.candidate.queue.client);
@@ -243,7 +267,7 @@ impl LeaderLatch {
                     Some(term) => term.changed(HoldState::Suspended).await,
                     None => std::future::pending().await,
                 };
-                // The task notices the end of a term, and then the standing changes.
+                // The term has ended. Wait for the latch task to notice and update the state.
                 if resolved.is_final() {
                     std::future::pending().await
                 }
@@ -269,17 +293,21 @@ impl LeaderLatch {
         error.cloned().unwrap_or_else(closed)
     }
 
-    /// Leaves the election, and waits until the latch's node is gone. If there are guards of the present term left, the last of them
-    /// ends it, and others lead after that.
+    /// Leaves the election and waits until the latch's node has been deleted.
+    ///
+    /// If guards for the current term still exist, the term continues until the last one is
+    /// released. Only then can another participant become leader.
     ///
     /// # Errors
     ///
-    /// * [`Lost`](ErrorKind::Lost): the latch led, and lost that before this was done: somebody else may have led before.
-    /// * [`Request`](ErrorKind::Request): the server refuses to delete the node, which then blocks others until the session ends.
+    /// * [`Lost`](ErrorKind::Lost) if the latch was the leader but lost leadership before the close
+    ///   completed. Another participant may already have taken over.
+    /// * [`Request`](ErrorKind::Request) if the server refuses to delete the node. The node then
+    ///   blocks other participants until the session ends.
     ///
     /// # Cancellation
     ///
-    /// Safe: the background worker goes on.
+    /// Cancel safe. The node is still deleted in the background.
     pub async fn close(mut self) -> Result<(), Error> {
         let term_guard = self.candidate.apply(CandidateEvent::Closed(None));
         if let Some(term) = term_guard {
@@ -288,16 +316,16 @@ impl LeaderLatch {
         let result = match self.task.take() {
             Some(task) => match task.await {
                 Ok(acquisition) => acquisition.leave().await,
-                // A runtime that is gone has left the queue already.
+                // The runtime shut down and dropped the task, which has already left the queue.
                 Err(_) => Ok(()),
             },
             None => Ok(()),
         };
-        // A turn that came at the same time was given up in the background.
+        // If the latch was elected while closing, that term is being released in the background.
         let queue = &self.candidate.queue;
         queue.pending_releases.wait_deleted(&queue.client).await;
         match result {
-            // Nothing was held, and the node goes with its session.
+            // The latch was not the leader, and closing the session deletes its ephemeral node.
             Ok(()) | Err(AttemptError::Closed) => Ok(()),
             Err(failure) => Err(Error::from_attempt(self.path(), failure)),
         }
@@ -310,16 +338,18 @@ impl Drop for LeaderLatch {
     }
 }
 
-/// The task of a latch. Dropped by the end of its runtime, it closes the candidate.
+/// The background task of a latch. Closes the candidate if a runtime shutdown drops it.
 struct LatchTask(Arc<Candidate>);
 
 impl LatchTask {
-    /// Queues and leads until the candidate is closed. Returns its place in the queue, for somebody to wait until that is gone.
+    /// Participates in the election until the candidate is closed.
+    ///
+    /// Returns the acquisition so that `close` can wait for the queue node to be deleted.
     async fn run(self) -> Acquisition {
         let mut acquisition = Acquisition::new(&self.0.queue);
         let mut state = self.0.state.subscribe();
         let closed = async {
-            // Not an error: the sender lives in this task.
+            // `wait_for` cannot fail, because this task keeps the sender alive.
             let closed = |state: &CandidateState<Guard>| matches!(state, CandidateState::Closed(_));
             let _ = state.wait_for(closed).await;
         };
@@ -328,7 +358,11 @@ impl LatchTask {
             () = closed => {}
             failure = self.lead(&mut acquisition) => {
                 let error = Error::from_attempt(self.0.queue.path(), failure);
-                tracing::warn!(path = %self.0.queue.path, %error, "a leader latch cannot go on");
+                tracing::warn!(
+                    path = %self.0.queue.path,
+                    %error,
+                    "leader latch failed; leaving the election"
+                );
                 drop(self.0.apply(CandidateEvent::Closed(Some(error))));
             }
         }
@@ -342,9 +376,15 @@ impl LatchTask {
                 Ok(None) => {}
                 Ok(Some(term)) => {
                     let (token, end) = (term.fencing_token(), term.ended().await);
-                    tracing::info!(path = %self.0.queue.path, %token, ?end, "leadership ended");
+                    tracing::info!(
+                        path = %self.0.queue.path,
+                        %token,
+                        reason = ?end,
+                        "leadership ended"
+                    );
                     if end == HoldState::Released {
-                        // The latch is closed, which `run` notices next. To queue again would leave a node for a moment.
+                        // The latch was closed, which `run` is about to notice. Rejoining the queue
+                        // would briefly leave a stray node.
                         std::future::pending::<()>().await;
                     }
                 }

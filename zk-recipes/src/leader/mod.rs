@@ -1,8 +1,11 @@
-//! Leader election. A [`LeaderLatch`] leads until it is closed; a [`LeaderSelector`] leads for as long as its work takes.
-//! A [`LeaderObserver`] takes no part.
+//! Leader election recipes.
 //!
-//! The first two stand on a [`candidate`], which queues and says what came of it. What a candidate does after each thing that it learns, and
-//! what its followers are told, is decided in [`state`], without a client. Who leads next can be chosen: see [`succession`].
+//! A [`LeaderLatch`] holds leadership until it is closed, and a [`LeaderSelector`] holds it while
+//! its work runs. A [`LeaderObserver`] tracks the leader without participating.
+//!
+//! The latch and the selector are both built on a [`candidate`], which joins the election queue and
+//! publishes its state. The state transitions and subscriber notifications are implemented without
+//! I/O in [`state`]. Leadership transfer is in [`succession`].
 
 mod candidate;
 mod latch;

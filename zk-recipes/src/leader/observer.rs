@@ -1,6 +1,7 @@
-//! `LeaderObserver`: who leads, for those who take no part.
+//! `LeaderObserver`, which tracks the leader without joining the election.
 //!
-//! It watches the leader's node, and the path only while nobody leads: a queue that grows wakes nobody here.
+//! The observer watches the leader's node, and watches the election path only while there is no
+//! leader. Participants that join the queue therefore do not wake observers.
 
 use std::sync::Arc;
 
@@ -18,7 +19,10 @@ use crate::kit::stream::{Unfold, stream};
 use crate::kit::wait_until;
 use crate::participant::Participant;
 
-/// Tells who leads, without taking part: of [latches](crate::LeaderLatch) as of [selectors](crate::LeaderSelector), also of Java Curator.
+/// An observer that tracks the leader of an election without participating in it.
+///
+/// Works with both [latches](crate::LeaderLatch) and [selectors](crate::LeaderSelector), including
+/// those of Java Curator.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -28,10 +32,10 @@ use crate::participant::Participant;
 /// use zk_recipes::{LeaderLatch, LeaderObserver};
 ///
 /// let mut leaders = LeaderObserver::new(&client, "/app/leader")?.changes();
-/// assert!(leaders.next().await.ok_or("the end")??.is_none()); // nobody yet
+/// assert!(leaders.next().await.ok_or("stream ended")??.is_none()); // no leader yet
 ///
 /// let _latch = LeaderLatch::builder(&client, "/app/leader").id("web-3").start()?;
-/// let leader = leaders.next().await.ok_or("the end")??.ok_or("nobody")?;
+/// let leader = leaders.next().await.ok_or("stream ended")??.ok_or("no leader")?;
 /// assert_eq!(leader.id(), "web-3");
 /// # Ok(()) }
 /// ```
@@ -41,11 +45,11 @@ pub struct LeaderObserver {
 }
 
 impl LeaderObserver {
-    /// Of those who take part at `path`. Nothing is sent.
+    /// Creates an observer for the election at `path`, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let rules =
             QueueRules::new(Role::exclusive(LATCH_NAME)).with_role(Role::exclusive(LOCK_NAME));
@@ -55,29 +59,32 @@ impl LeaderObserver {
         })
     }
 
-    /// The path whose children are those who take part.
+    /// Returns the election path, which is the parent of the participants' nodes.
     pub fn path(&self) -> ZPath<'_> {
         self.queue.path()
     }
 
-    /// Who leads now; `None` if nobody does.
+    /// Returns the current leader, or `None` if there is no leader.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) where this client may not read the nodes, or if
-    /// there is no connection for as long as its requests wait for one.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
+    ///   participants' nodes, or times out waiting for a connection.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getLeader")]
     pub async fn leader(&self) -> Result<Option<Participant>, Error> {
         let participants = self.queue.explain().await?.participants;
         Ok(participants.into_iter().find(Participant::is_holder))
     }
 
-    /// Sees to it that the first who waits and has this id leads next. Returns that participant when it is next in the queue. The present
-    /// term goes on: it ends as always, when the leader's process leaves, say, and then the other one leads.
+    /// Makes the first waiting participant with the given id the next leader.
+    ///
+    /// Returns the successor once it is next in the queue. The current term is not interrupted. The
+    /// successor takes over when that term ends normally, for example when the leader exits.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -98,22 +105,27 @@ impl LeaderObserver {
     /// # Ok(()) }
     /// ```
     ///
-    /// Those who waited ahead of it queue again at the end of the queue. Of several requests the last one counts, also if the leader's
-    /// process [hands over](crate::LeaderLatch::hand_over) at the same time.
+    /// Participants that were waiting ahead of the successor rejoin at the back of the queue. If
+    /// several calls compete, including a concurrent [`hand_over`](crate::LeaderLatch::hand_over)
+    /// by the leader, the last one wins.
     ///
     /// # Errors
     ///
-    /// As [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over), but nobody has to lead here.
+    /// Same as [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over), except that the caller
+    /// does not need to be the leader.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the other one may be the next in the queue.
+    /// The outcome is unknown if the future is dropped. The successor may already be next in the
+    /// queue.
     pub async fn set_successor(&self, id: &str) -> Result<Participant, Error> {
         set_successor(&self.queue, None, id).await
     }
 
-    /// Follows who leads, through lost connections and sessions: a stream that yields the present leader first (`None` if there is none),
-    /// and then each change. Leaders that are gone before the next one is asked for are left out.
+    /// Returns a stream that yields the current leader and then each change of leader.
+    ///
+    /// The stream yields `Ok(None)` when there is no leader, and survives connection loss and
+    /// session expiry. Leaders whose terms start and end between two polls are skipped.
     pub fn changes(&self) -> LeaderChanges {
         let source = Source {
             queue: Arc::clone(&self.queue),
@@ -126,7 +138,9 @@ impl LeaderObserver {
     }
 }
 
-/// The leaders, one after the other. From [`LeaderObserver::changes`]. An error is the last item.
+/// A stream of leader changes, returned by [`LeaderObserver::changes`].
+///
+/// The stream ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderChanges {
@@ -134,23 +148,22 @@ pub struct LeaderChanges {
 }
 
 stream! {
-    /// The next leader, or why there are no more; `None` after that.
+    /// Returns the next leader change. After an error, all further calls return `None`.
     LeaderChanges, Result<Option<Participant>, Error>
 }
 
 struct Source {
     queue: Arc<Queue>,
     last: LastYielded,
-    /// Tells of a change of the leader's node.
+    /// The data watch on the current leader's node.
     watch: Option<OneshotWatch>,
 }
 
-/// What was yielded last.
 #[derive(PartialEq)]
 enum LastYielded {
     Initial,
     NoLeader,
-    /// This node, with this version of its data.
+    /// The leader's node path and data version.
     Leader(ZPathBuf, i32),
     Error,
 }
@@ -170,7 +183,8 @@ async fn next_leader(mut source: Source) -> Option<(Result<Option<Participant>, 
 }
 
 impl Source {
-    /// The leader and the version of its data, as soon as they are others than those that were yielded last.
+    /// Waits until the leader or its data version differs from the last item yielded, and returns
+    /// both.
     async fn next(&mut self) -> Result<Option<(Participant, i32)>, AttemptError> {
         let queue = Arc::clone(&self.queue);
         let client = &queue.client;
@@ -195,7 +209,7 @@ impl Source {
             };
             let (node, watch) = match client.get_data(&path).watch().send().await {
                 Ok(read) => read,
-                // Gone since the list was read.
+                // The node was deleted after the children were listed.
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(error.into()),
             };

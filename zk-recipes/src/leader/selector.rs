@@ -1,6 +1,7 @@
-//! `LeaderSelector`: leads for as long as its work takes.
+//! `LeaderSelector`, which holds leadership while its work runs.
 //!
-//! Its queue is that of a mutex, as in Curator. Everything happens in the task that calls `run`.
+//! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
+//! by the task that calls `run`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,11 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// Runs work while it leads. One of all who take part leads, first come first served; when its work is done, the next one does. Same
-/// nodes as Curator's `LeaderSelector`, so Java and Rust programs can take turns.
+/// A leader election participant that holds leadership only while its work runs.
+///
+/// Participants become leader one at a time, in the order they joined. When the leader's work
+/// finishes, the next participant takes over. The node layout matches Curator's `LeaderSelector`,
+/// so Java and Rust programs can join the same election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -31,10 +35,10 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// use zk_recipes::LeaderSelector;
 ///
 /// let selector = LeaderSelector::builder(&client, "/app/migration").id("web-3").build()?;
-/// // The outer error is that of the election, the inner one that of the work.
+/// // The outer error comes from the election, and the inner error from the work.
 /// let rows = selector
 ///     .run(async |term| {
-///         println!("web-3 leads, with token {}", term.fencing_token());
+///         println!("web-3 is leader, token {}", term.fencing_token());
 ///         Ok::<_, std::io::Error>(7)
 ///     })
 ///     .await??;
@@ -42,10 +46,13 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance: with one of them another task can [interrupt](Self::interrupt_leadership) the work, or look at the
-/// [state](Self::state). For leadership that goes on whether or not there is work, use a [`LeaderLatch`](crate::LeaderLatch). The two must
-/// not share a path: the one that comes second fails with [`RecipeConflict`](ErrorKind::RecipeConflict). What else may be on the path of a selector
-/// is the same as with an [`InterProcessMutex`](crate::InterProcessMutex).
+/// Clones refer to the same participant, so another task can use a clone to
+/// [interrupt](Self::interrupt_leadership) the work or check the [state](Self::state).
+///
+/// To hold leadership independently of any work, use a [`LeaderLatch`](crate::LeaderLatch). Latches
+/// and selectors must not share a path; whichever joins second fails with
+/// [`RecipeConflict`](ErrorKind::RecipeConflict). For other recipes, the path-sharing rules of
+/// [`InterProcessMutex`](crate::InterProcessMutex) apply.
 #[derive(Clone, Debug)]
 pub struct LeaderSelector {
     candidate: Arc<Candidate>,
@@ -54,21 +61,21 @@ pub struct LeaderSelector {
 
 candidate!(LeaderSelector, "this selector");
 
-/// What the clones of a selector share beside the candidate.
+/// Settings and signals shared by all clones of a selector.
 #[derive(Debug)]
 struct Control {
     id: String,
     auto_requeue: bool,
-    /// The last term after which another one is wanted.
+    /// The token of the latest term during which `requeue` was called.
     requeue: watch::Sender<Option<FencingToken>>,
-    /// The term that was interrupted last.
+    /// The token of the most recently interrupted term.
     interrupted: watch::Sender<Option<FencingToken>>,
     run_lock: tokio::sync::Mutex<()>,
 }
 
-/// Options of a [`LeaderSelector`]. From [`LeaderSelector::builder`].
+/// A builder for a [`LeaderSelector`], created by [`LeaderSelector::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct LeaderSelectorBuilder {
     client: Client,
     path: String,
@@ -77,27 +84,33 @@ pub struct LeaderSelectorBuilder {
 }
 
 impl LeaderSelectorBuilder {
-    /// By what the others know this selector: the name of the host, say. Without one they see the client's
-    /// [default data](Client::default_data), the address of this host.
+    /// Sets the id that other participants see for this selector, such as the host name.
+    ///
+    /// If no id is set, they see the client's [default data](Client::default_data), which is this
+    /// host's address.
     #[doc(alias = "setId")]
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = id.into();
         self
     }
 
-    /// Queues again after each term, also after one that was lost or interrupted: [`run`](LeaderSelector::run) goes on until the work
-    /// returns an error, or the election itself fails. Curator queues again after an error, too: work that is to go on returns `Ok`.
+    /// Makes the selector rejoin the queue after every term, including lost and interrupted ones.
+    ///
+    /// [`run`](LeaderSelector::run) then continues until the work returns an error or the election
+    /// fails. Unlike Curator, the selector does not requeue after an error from the work, so return
+    /// `Ok` to stay in the election.
     #[doc(alias = "autoRequeue")]
     pub fn auto_requeue(mut self) -> Self {
         self.auto_requeue = true;
         self
     }
 
-    /// The selector. Nothing is sent.
+    /// Builds the selector without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`TooLarge`](ErrorKind::TooLarge): the id is too long.
+    /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the id is too long.
     pub fn build(self) -> Result<LeaderSelector, Error> {
         let options = QueueOptions {
             data: (!self.id.is_empty()).then(|| self.id.clone().into()),
@@ -120,16 +133,20 @@ impl LeaderSelectorBuilder {
 }
 
 impl LeaderSelector {
-    /// A selector without an id, for one term at a time. Nothing is sent.
+    /// Creates a selector on `path` with no id and no automatic requeue, without contacting the
+    /// server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).build()
     }
 
-    /// Starts to describe a selector on `path`, the parent of the nodes of all who take part. It is made when needed, as a container.
+    /// Returns a builder for a selector on `path`.
+    ///
+    /// `path` is the parent of the participants' nodes. It is created on demand as a container
+    /// node.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> LeaderSelectorBuilder {
         LeaderSelectorBuilder {
             client: client.clone(),
@@ -139,20 +156,26 @@ impl LeaderSelector {
         }
     }
 
-    /// By what the others know this selector; empty if it has no id.
+    /// Returns the id that other participants see for this selector, or an empty string if none was
+    /// set.
     #[doc(alias = "getId")]
     pub fn id(&self) -> &str {
         &self.control.id
     }
 
-    /// Waits until this selector leads, runs `work`, and gives the leadership back when that is done. With
-    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) it queues again then, and calls `work` for each term.
+    /// Waits to become leader, runs `work`, and then releases leadership.
     ///
-    /// The work gets a [watcher](GuardWatcher) of its term. It is dropped, at the await point where it is, before somebody else can lead:
-    /// see [`Guard::run`], also for what that cannot stop. If it panics, the leadership is given back, and the panic goes on to the caller.
+    /// With [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the selector then rejoins the
+    /// queue and calls `work` again for each new term.
     ///
-    /// The work is called once for each term, so it cannot keep a mutable borrow of what it captures: the compiler says then that an `async
-    /// closure does not implement FnMut`. Read it changes is in an atomic, a `Mutex` or a channel:
+    /// `work` receives a [watcher](GuardWatcher) for its term. Its future is dropped at its current
+    /// await point before another participant can become leader; see [`Guard::run`] for the limits
+    /// of this guarantee. If the work panics, leadership is released and the panic propagates to
+    /// the caller.
+    ///
+    /// Because `work` is called once per term, its future cannot mutably borrow captured variables.
+    /// The compiler reports this as "async closure does not implement `FnMut`". Keep mutable state
+    /// in an atomic, a `Mutex` or a channel instead:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -164,39 +187,47 @@ impl LeaderSelector {
     ///
     /// let terms = AtomicU32::new(0);
     /// let selector = LeaderSelector::builder(&client, "/app/cleaner").auto_requeue().build()?;
-    /// let ended = selector
+    /// let result = selector
     ///     .run(async |_term| match terms.fetch_add(1, Ordering::Relaxed) {
-    ///         2 => Err("enough"), // ends the run, also with auto_requeue
+    ///         2 => Err("done"), // an error ends the run, even with `auto_requeue`
     ///         _ => Ok(()),
     ///     })
     ///     .await?;
-    /// assert_eq!((ended, terms.into_inner()), (Err("enough"), 3));
+    /// assert_eq!((result, terms.into_inner()), (Err("done"), 3));
     /// # Ok(()) }
     /// ```
     ///
-    /// Several runs of one instance follow each other.
+    /// Concurrent calls on the same selector, or on its clones, run one at a time.
     ///
     /// # Errors
     ///
-    /// The inner error is that of the work, which ends the run, also with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue): a warning in
-    /// the log says so then. The outer ones:
+    /// The inner error comes from `work`. It ends the run even with
+    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), in which case a warning is logged.
+    /// The outer error is one of:
     ///
-    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired), [`Lost`](ErrorKind::Lost): the work was stopped, because somebody else may lead, or is to lead by
-    ///   [`hand_over`](Self::hand_over). Not if the selector queues again.
-    /// * [`Interrupted`](ErrorKind::Interrupted): by [`interrupt_leadership`](Self::interrupt_leadership). Not if it queues again.
-    /// * [`Closed`](ErrorKind::Closed): the client is closed.
-    /// * [`Request`](ErrorKind::Request): the server refuses a request (no permission, the path is an ephemeral node, a quota).
-    /// * [`RecipeConflict`](ErrorKind::RecipeConflict): the path is used by latches, or by locks that this selector does not wait for.
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the work was
+    ///   canceled because another participant may be the leader, or because of
+    ///   [`hand_over`](Self::hand_over). Not returned if the selector requeues.
+    /// * [`Interrupted`](ErrorKind::Interrupted) if
+    ///   [`interrupt_leadership`](Self::interrupt_leadership) was called. Not returned if the
+    ///   selector requeues.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
+    ///   ACL or a quota, or because the path is an ephemeral node.
+    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by latches, or by
+    ///   locks that do not exclude a selector.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer, and if the work does.
+    /// Panics if polled outside a tokio runtime with timers enabled, or if the work panics.
     ///
     /// # Cancellation
     ///
-    /// Safe: the work is dropped first; then the leadership, or the place in the queue, is given up in the background.
-    /// This function returns only after it has released the leadership, so cancelling it can drop
-    /// the output of work that has finished. Record results that matter inside the work.
+    /// Cancel safe. The work is dropped first, and then the selector releases leadership or leaves
+    /// the queue in the background.
+    ///
+    /// This method returns only after releasing leadership, so canceling it can discard the output
+    /// of work that has already finished. Record important results from within the work.
     #[doc(alias = "takeLeadership")]
     #[doc(alias = "LeaderSelectorListener")]
     pub async fn run<T, E, F>(
@@ -214,8 +245,9 @@ impl LeaderSelector {
         }
     }
 
-    /// As [`run`](Self::run), but waits for `timeout` at most until it leads; `None` when the time is up. The work was not called then, and
-    /// this selector has left the queue.
+    /// Like [`run`](Self::run), but returns `None` if the selector is not elected within `timeout`.
+    ///
+    /// On timeout, the selector leaves the queue without calling `work`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -236,21 +268,23 @@ impl LeaderSelector {
     /// # Ok(()) }
     /// ```
     ///
-    /// Only waiting counts: for others who came first, for another run of this instance, and for a connection. The requests that it takes do
-    /// not, unless a server does not answer for five seconds. With [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) the limit is
-    /// that of the first term.
+    /// The timeout applies only to waiting for earlier participants, for another run of this
+    /// selector, or for a connection. Request round trips do not count against it, unless the
+    /// server is unresponsive for five seconds. With
+    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the timeout applies to the first term
+    /// only.
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run).
+    /// Same as [`run`](Self::run).
     ///
     /// # Panics
     ///
-    /// As [`run`](Self::run).
+    /// Same as [`run`](Self::run).
     ///
     /// # Cancellation
     ///
-    /// As [`run`](Self::run).
+    /// Same as [`run`](Self::run).
     pub async fn run_timeout<T, E, F>(
         &self,
         timeout: Duration,
@@ -284,7 +318,7 @@ impl LeaderSelector {
         let no_timeout = WaitTimeout::default();
         loop {
             let outcome = self.run_term(&term, work).await;
-            // The work is dropped by now.
+            // The work has been dropped, so it is now safe to release leadership.
             let released = match participation.end_term() {
                 Some(guard) => guard.release().await,
                 None => Ok(()),
@@ -296,16 +330,21 @@ impl LeaderSelector {
                     if should_requeue {
                         tracing::warn!(
                             path = %self.path(),
-                            "the work returned an error: run ends with it, and this selector does not queue again; work that returns Ok is \
-                             called for the next term"
+                            "leader selector work returned an error; leaving the election without \
+                             requeuing (return Ok to requeue)"
                         );
                     }
                     return Ok(Some(Err(error)));
                 }
-                // The node is in everybody's way, also in ours.
+                // The node could not be deleted and would block every participant, including this
+                // one.
                 (_, Err(error)) if !error.is_lost() => return Err(error),
                 (Err(stopped), _) if should_requeue => {
-                    tracing::info!(%stopped, "a term ended early, queueing again");
+                    tracing::info!(
+                        path = %self.path(),
+                        reason = %stopped,
+                        "leadership term ended early; rejoining the election"
+                    );
                 }
                 (Ok(Ok(_)), _) if should_requeue => {}
                 (outcome, _) => return outcome.map(Some),
@@ -322,14 +361,14 @@ impl LeaderSelector {
         }
     }
 
-    /// Waits for the first term of a run; `None` if that takes longer than `timeout` allows, with the place given up.
+    /// Waits for the first term of a run. On timeout, leaves the queue and returns `None`.
     async fn wait_for_first_term(
         &self,
         timeout: &WaitTimeout,
     ) -> Result<Option<(Acquisition, GuardWatcher)>, AttemptError> {
         let queue = &self.candidate.queue;
         let acquired = async {
-            // That of a run that was dropped is nobody to wait for.
+            // A node left by a canceled run must not count as a participant ahead of this one.
             queue.pending_releases.wait_deleted(&queue.client).await;
             let mut acquisition = Acquisition::new(queue);
             let Some(term) = self
@@ -346,7 +385,7 @@ impl LeaderSelector {
         bounded.await.unwrap_or(Ok(None))
     }
 
-    /// Runs the work of one term to its end, or stops it.
+    /// Runs `work` for one term, canceling it if the term is interrupted or may have been lost.
     async fn run_term<T, E, F>(
         &self,
         term: &GuardWatcher,
@@ -358,7 +397,7 @@ impl LeaderSelector {
         let token = term.fencing_token();
         let mut interrupted = self.control.interrupted.subscribe();
         let interrupted = async {
-            // Not an error: the sender is in `self`.
+            // `wait_for` cannot fail, because `self` keeps the sender alive.
             let _ = interrupted.wait_for(|term| *term == Some(token)).await;
         };
         tokio::select! {
@@ -368,11 +407,14 @@ impl LeaderSelector {
         }
     }
 
-    /// Has [`run`](Self::run) queue once more after the present term, also without
-    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue). False if that is the case already, or this selector does not lead: then it
-    /// is in the queue, or `run` is to be called.
+    /// Makes [`run`](Self::run) rejoin the queue once more after the current term.
+    ///
+    /// This is the one-time equivalent of [`auto_requeue`](LeaderSelectorBuilder::auto_requeue).
+    /// Returns `false` if the selector would already requeue, or if it is not the leader. A
+    /// selector that is not the leader is either still queued or needs a new call to `run`.
     pub fn requeue(&self) -> bool {
-        // Locked until that is noted: `run` ends the term before it looks.
+        // Hold the state lock until the request is recorded. `run` ends the term before checking
+        // for a request, so it cannot miss this one.
         let state = self.candidate.state.borrow();
         let CandidateState::Leading(guard) = &*state else {
             return false;
@@ -381,8 +423,10 @@ impl LeaderSelector {
         !self.control.auto_requeue && self.control.requeue.send_replace(term) != term
     }
 
-    /// Drops the work of the present term, and gives the leadership back. False if this selector does not lead. Later terms are not
-    /// concerned, however often this is called.
+    /// Cancels the work of the current term and releases leadership.
+    ///
+    /// Returns `false` if this selector is not the leader. Later terms are unaffected, no matter
+    /// how many times this is called.
     #[doc(alias = "CancelLeadershipException")]
     pub fn interrupt_leadership(&self) -> bool {
         let term = match &*self.candidate.state.borrow() {
@@ -394,7 +438,7 @@ impl LeaderSelector {
     }
 }
 
-/// Dropped by the end of a run, whichever it is, it leaves the election.
+/// A drop guard that leaves the election when a run returns, panics or is canceled.
 struct Participation<'c>(&'c Candidate);
 
 impl<'c> Participation<'c> {

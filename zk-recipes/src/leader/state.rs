@@ -1,42 +1,46 @@
-//! Where somebody stands who wants to lead, and what those are told who follow that.
+//! The candidate state machine and the states it reports to subscribers.
 //!
-//! Pure. What is learned may come in any order: a node that was being created when the candidate was closed, a session that ends while
-//! nobody looks. Invariants:
+//! This module performs no I/O. Events can arrive in any order: for example, a create can complete
+//! after the candidate was closed, or the session can expire while no subscriber is polling. The
+//! invariants are:
 //!
-//! * Whoever was closed does not lead, whatever answers arrive afterwards.
-//! * Whoever was told of a term is told of its end before the next term, and of the reason.
-//! * A term that is over is never told as one that goes on.
+//! * A closed candidate never becomes leader, regardless of which replies arrive later.
+//! * A subscriber that has seen a term sees its end, with the reason, before it sees the next term.
+//! * A term that has ended is never reported as active.
 
 use crate::error::Error;
 use crate::guard::FencingToken;
 use crate::kit::hold_state::{HoldState, LossReason};
 
-/// Whether somebody leads who wants to. From `state()` of a [`LeaderLatch`](crate::LeaderLatch) and of its like.
+/// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
+/// [`LeaderSelector`](crate::LeaderSelector).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaderState {
-    /// Takes part, and somebody else leads, or nobody yet.
+    /// The participant is in the election but is not the leader.
     #[doc(alias = "notLeader")]
     Waiting,
-    /// Leads. Each term has a greater token than all before.
+    /// The participant is the leader. Each term has a higher fencing token than all earlier terms.
     #[doc(alias = "isLeader")]
     Leading(FencingToken),
-    /// Leads, as far as is known: the connection is lost. Nobody else leads yet. See [`HoldState::Suspended`].
+    /// The participant is the leader but has lost its connection, so its leadership is in doubt.
+    ///
+    /// No other participant has taken over yet. See [`HoldState::Suspended`].
     Suspended(FencingToken),
-    /// The term with this token is over, against our will. A place in the queue is sought again.
+    /// The participant lost leadership and is rejoining the queue.
     Lost {
-        /// Which term.
+        /// The fencing token of the lost term.
         token: FencingToken,
-        /// Why.
+        /// The reason the term was lost.
         reason: LossReason,
     },
-    /// Takes no part: was closed, or cannot go on.
+    /// The participant is not in the election, because it was closed or failed permanently.
     #[doc(alias = "LATENT")]
     Closed,
 }
 
 impl LeaderState {
-    /// Whether this is a term that is not in doubt.
+    /// Returns `true` if leadership is held and is not suspended.
     #[doc(alias = "hasLeadership")]
     pub fn is_leading(self) -> bool {
         matches!(self, Self::Leading(_))
@@ -56,43 +60,45 @@ impl LeaderState {
     }
 }
 
-/// Leadership from its beginning to its end.
+/// A single continuous period of leadership.
 pub(super) trait Term {
     fn token(&self) -> FencingToken;
     fn state(&self) -> HoldState;
 }
 
-/// Where a candidate stands. `T` owns the leadership.
+/// A candidate's progress in the election. `T` is the guard that owns leadership.
 #[derive(Debug)]
 pub(super) enum CandidateState<T> {
-    /// Without a place in the queue, and about to get one.
+    /// The candidate has no queue node and is about to create one.
     Enqueuing,
-    /// Behind others, with this node.
+    /// The candidate is waiting for earlier participants. Holds the path of its node.
     Queued(String),
-    /// Leads, until the term says otherwise.
+    /// The candidate was elected. The term itself tracks whether it has since been suspended or
+    /// lost.
     Leading(T),
-    /// Takes no part. With the reason, if it was not asked to stop.
+    /// The candidate has left the election. Holds the error if a failure was the cause.
     Closed(Option<Error>),
 }
 
-/// What a candidate learns.
+/// An input to the candidate state machine.
 #[derive(Debug)]
 pub(super) enum CandidateEvent<T> {
-    /// It has no place in the queue, or no more.
+    /// The candidate has no queue node, either because it is just joining or because the node is
+    /// gone.
     Enqueuing,
-    /// This is its node, and others are ahead.
+    /// The candidate's node was created at this path, and other participants are ahead of it.
     Queued(String),
-    /// It is its turn.
+    /// The candidate reached the front of the queue.
     Elected(T),
-    /// It is to take no part any more, or cannot.
+    /// The candidate was closed or failed permanently.
     Closed(Option<Error>),
 }
 
 impl<T: Term> CandidateState<T> {
-    /// Takes in what was learned. Returns the leadership that is to be given up, if there is one.
+    /// Applies `event` and returns the term that the caller must release, if any.
     pub(super) fn apply(&mut self, event: CandidateEvent<T>) -> Option<T> {
         let next = match (&*self, event) {
-            // An answer to something that was asked before the end.
+            // The election raced with the close, so release the term immediately.
             (Self::Closed(_), CandidateEvent::Elected(term)) => return Some(term),
             (Self::Closed(_), _) => return None,
             (_, CandidateEvent::Enqueuing) => Self::Enqueuing,
@@ -115,7 +121,7 @@ impl<T: Term> CandidateState<T> {
     }
 }
 
-/// What a follower was told last, and the term that he was told of. `W` watches a term and owns nothing.
+/// The state and term last reported to a subscriber. `W` is a non-owning watcher of a term.
 #[derive(Debug)]
 pub(super) struct ReportedState<W> {
     term: Option<W>,
@@ -130,13 +136,15 @@ impl<W: Term> ReportedState<W> {
         }
     }
 
-    /// What to tell next; `None` if there is no news. `watch` makes a watcher of a term.
+    /// Returns the next state to report, or `None` if nothing has changed.
+    ///
+    /// `watch` creates a watcher for a term.
     pub(super) fn next<T: Term>(
         &mut self,
         current: &CandidateState<T>,
         watch: impl FnOnce(&T) -> W,
     ) -> Option<LeaderState> {
-        // Before anything else the end of the term that was told of.
+        // The loss of the previously reported term must be reported before any newer state.
         let reported_state = self.term.take().map(|term| LeaderState::from_term(&term));
         let state = match (reported_state, current) {
             (Some(lost @ LeaderState::Lost { .. }), _) => lost,
@@ -154,7 +162,7 @@ impl<W: Term> ReportedState<W> {
         changed.then_some(state)
     }
 
-    /// The term that goes on as far as the follower was told, and the state that he was told of.
+    /// Returns the term last reported as active, if any, and the state it was reported in.
     pub(super) fn term(&self) -> Option<(&W, HoldState)> {
         let state = match self.last? {
             LeaderState::Leading(_) => HoldState::Held,
@@ -190,15 +198,17 @@ mod tests {
         }
     }
 
-    /// What can happen next. The candidate's task asks one thing at a time; the session, the node's watch, the owner of the latch and
-    /// a follower do as they like.
+    /// An event in the model.
+    ///
+    /// The candidate's task has one request in flight at a time. Session changes, node deletion,
+    /// closing the latch and subscriber polls can interleave with it arbitrarily.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Event {
-        /// The task's request was answered: a place behind others.
+        /// The task's request completed with other participants ahead.
         Queued,
-        /// The task's request was answered: first.
+        /// The task's request completed with the candidate at the front of the queue.
         Elected,
-        /// The task noticed the end of the place, or of the term.
+        /// The task noticed that its queue node or term is gone.
         Requeue,
         Suspended,
         Resumed,
@@ -221,7 +231,7 @@ mod tests {
 
     struct Model {
         candidate: CandidateState<FakeTerm>,
-        /// The newest term, and whether the task has yet to notice its end.
+        /// The latest term, until the task notices that it has ended.
         term: Option<FakeTerm>,
         terms: i64,
         closed: bool,
@@ -230,7 +240,7 @@ mod tests {
     }
 
     impl Model {
-        /// Replays events; `None` if the last one cannot happen then.
+        /// Replays `events` from the initial state. Returns `None` if the sequence is impossible.
         fn replay(events: &[Event]) -> Option<Self> {
             let mut model = Self {
                 candidate: CandidateState::Enqueuing,
@@ -312,13 +322,13 @@ mod tests {
     }
 
     fn check(events: &mut Vec<Event>, depth: usize) -> usize {
-        let mut model = Model::replay(events).expect("it was possible");
+        let mut model = Model::replay(events).expect("only feasible event sequences are checked");
         let state = model.candidate.state();
         if model.closed {
             assert_eq!(state, LeaderState::Closed, "{events:?}");
         }
         if let Some(token) = active_token(state) {
-            let term = model.term.as_ref().expect("a term");
+            let term = model.term.as_ref().expect("an active state has a term");
             assert!(
                 term.token() == token && !term.state().is_final(),
                 "{events:?}"
@@ -327,7 +337,7 @@ mod tests {
         while model.poll_subscriber() {
             assert!(model.received.len() < 100, "{events:?}");
         }
-        // Whoever has heard everything knows the present state.
+        // A subscriber that has drained the stream has seen the current state.
         assert_eq!(model.received.last(), Some(&state), "{events:?}");
         for pair in model.received.windows(2) {
             let (before, after) = (active_token(pair[0]), active_token(pair[1]));
@@ -342,7 +352,7 @@ mod tests {
             };
             assert!(
                 end_was_reported,
-                "{events:?}: a term ended without a word: {pair:?}"
+                "{events:?}: the end of a term was not reported: {pair:?}"
             );
         }
         let terms: Vec<_> = model

@@ -1,14 +1,18 @@
-//! Who leads next: puts a participant directly behind the leader.
+//! Leadership transfer, which makes a chosen participant next in line after the leader.
 //!
-//! Those between the two are moved to the end of the queue, so that each later term has a greater token. One transaction deletes their
-//! nodes, and whoever waits and does not find its node queues again: nobody has to be asked, and nobody has to answer.
-//! [`next_step`] decides, from a list of the participants, and is pure. Invariants:
+//! The participants between the leader and the successor move to the back of the queue, so fencing
+//! tokens keep increasing from term to term. A single transaction deletes their nodes. A waiter
+//! that finds its node missing rejoins the queue by itself, so no further coordination is needed.
 //!
-//! * The leader's node is never touched. The transaction fails unless it is there, and as long as it is there nobody else leads. So no
-//!   term begins or ends here.
-//! * The transaction is done whole or not at all. After a failure of any kind everything is read and decided again, and a transaction that
-//!   was done after all shows in the list.
-//! * Those behind the successor are not touched. Before it nobody is who is not [movable](crate::kit::movable).
+//! [`next_step`] is a pure function that plans the transaction from the participant list. The
+//! invariants are:
+//!
+//! * The leader's node is never modified. The transaction checks that it still exists, which rules
+//!   out any other leader, so no term starts or ends here.
+//! * The transaction is atomic. A retry always reads the list and plans again, which also reveals a
+//!   transaction that committed despite an error.
+//! * Participants after the successor are unaffected, and only [movable](crate::kit::movable)
+//!   participants are moved.
 
 use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
@@ -20,12 +24,12 @@ use crate::kit::queue::Queue;
 use crate::kit::wait_timeout::REPLY_TIMEOUT;
 use crate::participant::Participant;
 
-/// What is to be done so that somebody leads next.
+/// The action needed to make a participant next in line.
 #[derive(Debug, PartialEq, Eq)]
 enum Step<'p> {
-    /// Nothing: this one is directly behind the leader.
+    /// The successor is already directly after the leader.
     Done(&'p Participant),
-    /// Those between the leader and the successor have to queue again.
+    /// The participants between the leader and the successor must rejoin the queue.
     Move {
         leader: &'p Participant,
         between: &'p [Participant],
@@ -33,7 +37,9 @@ enum Step<'p> {
     },
 }
 
-/// Decides from all participants, first come first. `leader` is the node that has to lead; without one whoever leads does.
+/// Plans the next step from `participants`, which must be in queue order.
+///
+/// If `leader` is given, fails with `NotLeader` unless that node is first in the queue.
 fn next_step<'p>(
     participants: &'p [Participant],
     leader: Option<ZPath<'_>>,
@@ -71,11 +77,11 @@ fn next_step<'p>(
     })
 }
 
-/// Sees to it that the first who waits and has this id leads next; returns that one.
+/// Makes the first waiting participant with the given id next in line, and returns it.
 ///
 /// # Cancellation
 ///
-/// *Unknown outcome*: it may be the next one.
+/// The outcome is unknown if the future is dropped. The successor may already be next in the queue.
 pub(super) async fn set_successor(
     queue: &Queue,
     leader: Option<ZPath<'_>>,
@@ -86,7 +92,8 @@ pub(super) async fn set_successor(
         let participants = queue.explain().await?.participants;
         let step = match next_step(&participants, leader, id) {
             Ok(step) => step,
-            // The server that was asked may be behind the one where somebody has just begun to wait.
+            // This server may be lagging and not show a participant that just joined. Sync and
+            // retry once.
             Err(_) if !is_synced => {
                 match queue.bounded_client.sync(queue.path()).await {
                     Ok(()) => is_synced = true,
@@ -105,7 +112,13 @@ pub(super) async fn set_successor(
                 between,
                 successor,
             } => {
-                tracing::info!(path = %queue.path, %id, moved = between.len(), "appoints the next leader");
+                tracing::info!(
+                    path = %queue.path,
+                    %id,
+                    moved = between.len(),
+                    "moving waiters to the back of the election queue to make the successor next \
+                     in line"
+                );
                 let mut multi: Multi<'_> = queue.bounded_client.multi();
                 multi.check(&leader.path);
                 multi.check(&successor.path);
@@ -114,7 +127,8 @@ pub(super) async fn set_successor(
                 }
                 match multi.commit().await.map_err(zk_client::Error::from) {
                     Ok(_) => {}
-                    // Somebody left meanwhile, or the answer was lost: the next list shows what is the case.
+                    // A participant left concurrently, or the reply was lost. Read the list again
+                    // to find out the result.
                     Err(error)
                         if error.code() == Some(ErrorCode::NO_NODE) || error.is_transient() => {}
                     Err(error) => {
@@ -128,12 +142,15 @@ pub(super) async fn set_successor(
     }
 }
 
-/// Whether a server has refused this because it is cut off from its ensemble. Such a one answers questions, and the client looks for another.
+/// Returns `true` if the request was rejected by a read-only server.
+///
+/// Such a server has lost its quorum. It still serves reads while the client looks for another
+/// server.
 fn is_read_only_error(error: &zk_client::Error) -> bool {
     error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }
 
-/// Whether there is a server that takes writes, now or soon.
+/// Waits up to `REPLY_TIMEOUT` for a connection to a read-write server. Returns `true` on success.
 async fn wait_for_writable_server(queue: &Queue) -> bool {
     let mut connection = ConnectionMonitor::new(&queue.bounded_client);
     let found = tokio::time::timeout(REPLY_TIMEOUT, connection.wait_connected()).await;
@@ -148,27 +165,29 @@ mod tests {
     use crate::guard::FencingToken;
     use crate::kit::movable::new_id;
 
-    /// The leader at the beginning, and who hands over.
+    /// The initial leader, which is also the client that hands over.
     const LEADER: usize = 0;
     const CLIENTS: usize = 4;
-    /// Two requests at the same time: the leader's, and that of somebody who takes no part. Each wants this one to be the next.
+    /// The successors chosen by two concurrent requests, the first from the leader and the second
+    /// from an observer.
     const SUCCESSORS: [usize; 2] = [3, 2];
 
     #[derive(Clone, Copy, Debug)]
     enum Event {
-        /// Its session ends, or it leaves the election.
+        /// The client leaves the election or its session expires.
         Leaves(usize),
-        /// It has no node, for whichever reason, and queues again.
+        /// A client that has no node rejoins the queue.
         Enqueues(usize),
-        /// A request reads the list and decides.
+        /// The request reads the participant list and plans its transaction.
         Plans(usize),
-        /// The transaction of a request is done or refused. Whether the answer arrives makes no difference: the list is read next.
+        /// The request's transaction commits or fails. Lost replies need no modeling, because the
+        /// list is always read again.
         Commits(usize),
-        /// The leader's request is done, and its term ends.
+        /// The leader's handover completes and its term ends.
         TermEnds,
     }
 
-    /// What a request has decided: the nodes that must be there, and those to delete.
+    /// A planned transaction, with the nodes to check and the nodes to delete.
     #[derive(Clone, Debug, Default)]
     struct Plan {
         checked: Vec<ZPathBuf>,
@@ -178,10 +197,10 @@ mod tests {
 
     #[derive(Clone)]
     struct Model {
-        /// In the order of creation; the first one leads.
+        /// The participants in creation order. The first is the leader.
         nodes: Vec<Participant>,
         created: i64,
-        /// A client of Java Curator.
+        /// The client that runs Java Curator and is therefore not movable, if any.
         java: Option<usize>,
         leader_path: ZPathBuf,
         requests: [Plan; 2],
@@ -264,7 +283,10 @@ mod tests {
                 let java = java.map(|index| self.nodes[index].path.clone());
                 self.nodes
                     .retain(|participant| !plan.between.contains(&participant.path));
-                assert_eq!(self.nodes[0].path, first, "a term ended");
+                assert_eq!(
+                    self.nodes[0].path, first,
+                    "the transaction must not change the leader"
+                );
                 assert_eq!(self.nodes[1].path, plan.checked[1]);
                 assert!(java.is_none_or(|java| {
                     self.nodes
@@ -275,7 +297,7 @@ mod tests {
             succeeds
         }
 
-        /// False if that cannot happen now.
+        /// Applies `event`. Returns `false` if it is impossible in the current state.
         fn step(&mut self, event: Event) -> bool {
             let possible = match event {
                 Event::Leaves(client) => self
@@ -324,7 +346,8 @@ mod tests {
 
     fn check(model: &Model, events: &mut Vec<Event>, depth: usize) -> usize {
         assert!(model.terms.is_sorted(), "{events:?}: {:?}", model.terms);
-        // Whoever is not disturbed any more gets there with one transaction, or is refused.
+        // Without further interference, each request either is rejected or completes in one
+        // transaction.
         for request in 0..SUCCESSORS.len() {
             let mut undisturbed = model.clone();
             if let Ok(plan) = undisturbed.decide(request)
@@ -372,7 +395,7 @@ mod tests {
         };
         assert_eq!(moved_count(None, "3").unwrap(), 2);
         assert_eq!(moved_count(None, "1").unwrap(), 0);
-        // The leader, the one that is named, and one behind it may be Java's.
+        // The leader, the successor and later participants may all be Java clients.
         for java in [LEADER, 2, 3] {
             assert_eq!(moved_count(Some(java), "2").unwrap(), 1);
         }

@@ -1,8 +1,11 @@
-//! How leases are acquired, for all semaphores.
+//! Lease acquisition, shared by all semaphore types.
 //!
-//! As with Curator there are two paths below the semaphore's. Whoever wants leases queues in `locks`, and takes them from `leases`
-//! when it has the turn: it creates a node for each, and has the lease when there are no more nodes than leases. So one client at a
-//! time waits for a lease to be returned. Invariant: a lease is taken in the session that has the turn, and in no other.
+//! As in Curator, a semaphore's path has two children, `locks` and `leases`. A client first
+//! acquires the internal mutex under `locks`, then creates one node under `leases` for each lease
+//! it needs. A lease is granted once the number of lease nodes does not exceed the lease count.
+//! Only the mutex holder therefore waits for a lease to be returned.
+//!
+//! Invariant: a lease node is always created in the session that holds the internal mutex.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +29,9 @@ use crate::kit::wait_until;
 use crate::participant::Explanation;
 use crate::values::SharedCount;
 
-/// How many leases a semaphore has: a number, or a [`SharedCount`] that may change while leases are out.
+/// The maximum number of leases that a semaphore grants at a time.
+///
+/// This is either a fixed number or a [`SharedCount`], which can change while leases are held.
 #[derive(Clone, Debug)]
 pub struct LeaseCount(Count);
 
@@ -56,7 +61,7 @@ impl LeaseCount {
         }
     }
 
-    /// Waits until the number is another one; never, if it is fixed.
+    /// Waits until the count differs from `last`. Never completes for a fixed count.
     async fn changed(&self, last: i64) -> Result<i64, Error> {
         match (&self.0, i32::try_from(last)) {
             (Count::Shared(leases), Ok(last)) => Ok(leases.wait_changed(last).await?.into()),
@@ -65,7 +70,7 @@ impl LeaseCount {
     }
 }
 
-/// What both types of this file are.
+/// The implementation behind `InterProcessSemaphoreV2` and `InterProcessSemaphoreMutex`.
 #[derive(Clone, Debug)]
 pub(super) struct Semaphore {
     inner: Arc<Inner>,
@@ -74,26 +79,24 @@ pub(super) struct Semaphore {
 #[derive(Debug)]
 struct Inner {
     path: ZPathBuf,
-    /// Where those who want leases queue.
+    /// The queue of the internal mutex, which serializes lease acquisition.
     locks: Arc<Queue>,
     leases: Queue,
     count: LeaseCount,
 }
 
-/// How a lease's node stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseStatus {
     Granted,
     Waiting,
-    /// Somebody deleted it.
+    /// The lease node was deleted externally.
     NodeGone,
 }
 
-/// Why leases were not acquired.
 #[derive(Debug)]
 enum AcquireError {
     Attempt(AttemptError),
-    /// Of the count.
+    /// Reading the shared lease count failed.
     Count(Error),
 }
 
@@ -126,7 +129,8 @@ impl Semaphore {
         let path = ZPathBuf::new(path).map_err(bad_path)?;
         let child = |name: &str| path.join(name).map_err(bad_path);
         let [locks_name, leases_name] = SEMAPHORE_CHILDREN;
-        // What an operator wants to know stands in the leases; Curator's locks hold the default data, too.
+        // Only the lease nodes store custom node data. As in Curator, the mutex nodes hold the
+        // default data.
         let mut locks = Queue::new(
             client,
             child(locks_name)?.as_path().as_str(),
@@ -153,7 +157,7 @@ impl Semaphore {
         })
     }
 
-    /// Where those who want leases queue.
+    /// Returns the queue of the internal mutex.
     pub(super) fn queue(&self) -> &Queue {
         &self.inner.locks
     }
@@ -194,7 +198,7 @@ impl Semaphore {
         bounded.unwrap_or(Ok(None))
     }
 
-    /// With a fixed number, what can never be had is refused.
+    /// Rejects a request for zero leases, or for more than a fixed count can ever grant.
     fn validate_count(&self, requested: u32) -> Result<(), Error> {
         let max_leases = match self.inner.count.0 {
             Count::Fixed(max_leases) => max_leases,
@@ -210,7 +214,7 @@ impl Semaphore {
         Err(Error::new(self.path().as_str(), kind))
     }
 
-    /// Acquires, again after setbacks that allow it; `None` if others were to be waited for longer than `patience` allows.
+    /// Acquires the leases, retrying after recoverable errors. Returns `None` on timeout.
     async fn acquire_with_retry(
         &self,
         requested: u32,
@@ -253,14 +257,16 @@ impl Semaphore {
             .take_leases(requested, lock.watcher().session, timeout)
             .await?;
         match lock.release().await {
-            // Somebody deleted the lock, which has done its work.
+            // It does not matter if the mutex node was deleted, as the mutex is no longer needed.
             Ok(()) | Err(AttemptError::NodeGone) => Ok(taken),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Waits until there are too few leases, and then for as long as `patience` allows. As long as there are enough, those ahead in
-    /// the queue do not keep anybody waiting for longer than their requests take.
+    /// Waits until too few leases are available, and then until `timeout` expires.
+    ///
+    /// The clock does not start while enough leases are available, because clients ahead in the
+    /// mutex queue then hold the mutex for only a few round trips.
     async fn time_out_when_full(
         &self,
         requested: u32,
@@ -278,8 +284,9 @@ impl Semaphore {
         Ok(())
     }
 
-    /// Takes leases in this session, which has the turn. `None` if there were too few for longer than `patience` allows; then nothing
-    /// is left of them.
+    /// Takes `requested` leases in `session`, which must hold the internal mutex.
+    ///
+    /// On timeout, releases any leases taken so far and returns `None`.
     async fn take_leases(
         &self,
         requested: u32,
@@ -302,7 +309,8 @@ impl Semaphore {
                     leases.data(),
                 )
             };
-            // Polled in this order, so sent in this order: the list, when all goes well, shows our node and saves a round trip.
+            // `biased` sends the create before the listing, so the listing normally includes the
+            // new node. This saves a round trip.
             let (node, prefetched_children) = tokio::join!(biased; connection.retry_on_read_only(create), leases.children(&client));
             let node = node?;
             if !self
@@ -322,8 +330,9 @@ impl Semaphore {
         Ok(Some(holds))
     }
 
-    /// Waits until there are no more nodes than leases; false if that takes longer than `patience` allows. `prefetched_children` are the names
-    /// that were read along with the create.
+    /// Waits until the number of lease nodes is within the lease count. Returns `false` on timeout.
+    ///
+    /// `prefetched_children` is the listing that was pipelined with the creation of `node`.
     async fn wait_granted(
         &self,
         client: &Client,
@@ -353,12 +362,13 @@ impl Semaphore {
                 None => LeaseStatus::NodeGone,
             };
             let found = match prefetched {
-                // That list may have overtaken a create that had to be repeated.
+                // The prefetched listing may have overtaken a create that was retried, so list
+                // again.
                 LeaseStatus::NodeGone => self.wait_until(client, current).await?,
                 found => found,
             };
             let status = match found {
-                // Only now others are waited for.
+                // The clock starts only here, when waiting for other lease holders.
                 LeaseStatus::Waiting => tokio::select! {
                     biased;
                     status = self.wait_until(client, resolved) => status?,
@@ -377,7 +387,7 @@ impl Semaphore {
         }
     }
 
-    /// Waits until `wanted` finds something, given the names of the leases' nodes, and how many leases there are.
+    /// Waits until `predicate` returns `Some` for the current lease node names and lease count.
     async fn wait_until<T>(
         &self,
         client: &Client,
@@ -394,7 +404,7 @@ impl Semaphore {
                     continue;
                 }
             };
-            // The number may have become another one before the nodes were read.
+            // The count may have changed before the nodes were listed, so check it again.
             let latest = leases.get().await?;
             if latest == count {
                 return Ok(found);
@@ -403,13 +413,14 @@ impl Semaphore {
         }
     }
 
-    /// The leases that are out, and behind them those who wait.
+    /// Returns a report that lists the lease holders followed by the waiters.
     pub(super) async fn explain(&self) -> Result<Explanation, Error> {
         let count = self.inner.count.get().await?;
         let mut leases = self.inner.leases.explain().await?;
         let locks = self.inner.locks.explain().await?;
         let count = usize::try_from(count.max(0)).unwrap_or(usize::MAX);
-        // The first in the queue has created the node of its lease by then.
+        // When the semaphore is full, the mutex holder already has a lease node. Avoid listing it
+        // twice.
         let already_listed = leases.participants.len().saturating_sub(count).min(1);
         let first = leases.participants.first().map(|first| first.path.clone());
         for waiting in leases.participants.iter_mut().skip(count) {
@@ -445,7 +456,7 @@ impl Semaphore {
     pub(super) async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         let (leases, count) = (&self.inner.leases, &self.inner.count);
         leases.pending_releases.wait_deleted(&leases.client).await;
-        // Four writes saved.
+        // Check availability with a read first, which saves four writes if the semaphore is full.
         let taken = leases.fetch_count().await?;
         if i64::from(taken) >= count.get().await? {
             return Ok(None);

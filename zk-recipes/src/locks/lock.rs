@@ -1,7 +1,8 @@
-//! What all locks with a queue have in common: the queue, re-entry for owners, and the methods that users see.
+//! The queue handle, owner-based reentrancy and public methods shared by all queue-based locks.
 //!
-//! A lock is a type with a [`QueueLock`] in its field `lock`, to which [`queueing_lock`] gives the methods. Queueing and holding are
-//! in [`kit`](crate::kit).
+//! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
+//! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
+//! [`kit`](crate::kit).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::kit::queue::Queue;
 use crate::participant::Explanation;
 use crate::pending_acquire::into_guard;
 
-/// One lock, or one side of a lock.
+/// A mutex, or one side of a read-write lock.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueLock {
     pub(super) queue: Arc<Queue>,
@@ -58,7 +59,8 @@ impl QueueLock {
         into_guard(&self.queue, result)
     }
 
-    /// Whether an owner has guards of what `side` chooses, and is not in doubt about it.
+    /// Returns `true` if `owner` has a guard for the side selected by `side`, and that guard is
+    /// neither suspended nor lost.
     pub(super) fn is_held_by(
         &self,
         owner: &Owner,
@@ -68,7 +70,7 @@ impl QueueLock {
         side(&holds).reenter().is_some_and(|guard| guard.is_held())
     }
 
-    /// For locks without sides.
+    /// Acquires the lock reentrantly for `owner`. Not for use with read-write locks.
     pub(super) async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
         let holds = self.owners.state_of(owner);
         let _acquire_guard = holds.acquire_lock.lock().await;
@@ -81,51 +83,64 @@ impl QueueLock {
     }
 }
 
-/// The methods of everything that is acquired. `$what` is acquired, and `$who` take part.
+/// Implements the methods common to all locks and semaphores.
+///
+/// `$what` names the acquired resource in the generated docs. `$who` starts the summary of
+/// `participants`.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
         impl $type {
-            /// The path that is contended for.
+            /// Returns the path under which contenders create their nodes.
             pub fn path(&self) -> zk_proto::ZPath<'_> {
                 self.lock.path()
             }
 
-            #[doc = concat!("Waits for ", $what, ", first come first served,")]
-            /// through lost connections, read-only servers and (unless `fail_on_session_loss` of the builder says otherwise) through
-            /// the end of the session.
+            #[doc = concat!("Acquires ", $what, ", waiting in FIFO order until it is available.")]
+            ///
+            /// The wait survives connection loss and read-only servers. It also survives session
+            /// expiry, unless the builder's `fail_on_session_loss` option is set.
             ///
             /// # Errors
             ///
-            /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) if the server refuses a request (no
-            /// permission, the path is an ephemeral node, a quota); [`Lost`](crate::ErrorKind::Lost) as said above;
-            /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if a recipe came first on this path whose nodes this one does not wait for.
+            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, for
+            ///   example because of an ACL or a quota, or because the path is an ephemeral node.
+            /// * [`Lost`](crate::ErrorKind::Lost) if `fail_on_session_loss` is set and the session
+            ///   ends or the queue node is deleted during the wait.
+            /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if an incompatible recipe is
+            ///   already using the path.
             ///
             /// # Panics
             ///
-            /// Outside of a tokio runtime. The one that it is polled on watches over the guard, and must outlive it:
+            /// Panics if polled outside a tokio runtime. That runtime monitors the guard and must
+            /// outlive it, or the guard is lost with
             /// [`RuntimeShutdown`](crate::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation
             ///
-            /// Safe at every await point: the place in the queue is given up, and the node removed in the background.
+            /// Cancel safe. Dropping the future gives up the place in the queue and deletes the
+            /// node in the background.
             pub async fn acquire(&self) -> Result<crate::Guard, crate::Error> {
                 self.lock.acquire().await
             }
 
-            /// As [`acquire`](Self::acquire), but waits for `timeout` at most; `None` when the time is up, with the place in the
-            /// queue given up.
+            /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after
+            /// `timeout`.
             ///
-            /// Only waiting counts: for others who hold or come first, and for a connection. The requests that it takes do
-            /// not, so that what is free is got with a limit of nothing, too, as long as there is a connection. Should a server not
-            /// answer, they have five seconds altogether: then it is over in any case, and the place given up in the background.
+            /// The timeout applies only to waiting for holders, for earlier waiters, or for a
+            /// connection. Request round trips do not count against it, so a connected client can
+            /// acquire an uncontended lock even with a zero timeout.
+            ///
+            /// If the server is unresponsive, requests get five extra seconds in total. The call
+            /// then returns `None` and leaves the queue in the background.
             ///
             /// # Errors
             ///
-            /// As [`acquire`](Self::acquire).
+            /// Same as [`acquire`](Self::acquire).
             ///
             /// # Cancellation
             ///
-            /// As [`acquire`](Self::acquire).
+            /// Same as [`acquire`](Self::acquire).
             pub async fn acquire_timeout(
                 &self,
                 timeout: std::time::Duration,
@@ -133,46 +148,54 @@ macro_rules! acquiring {
                 self.lock.acquire_timeout(timeout).await
             }
 
-            #[doc = concat!("Acquires ", $what, " if there is nobody to wait for; `None` otherwise.")]
-            /// It does wait for answers.
+            #[doc = concat!("Acquires ", $what, " if it is available, or returns `None`.")]
+            ///
+            /// This method waits for server replies, but never for other contenders.
             ///
             /// # Errors
             ///
-            /// As [`acquire`](Self::acquire); [`Request`](crate::ErrorKind::Request) if there is no connection for as long as the
-            /// client's requests wait for one ([`connection_timeout`](zk_client::ClientBuilder::connection_timeout)).
+            /// Same as [`acquire`](Self::acquire). Also returns
+            /// [`Request`](crate::ErrorKind::Request) if the client cannot connect within its
+            /// [`connection_timeout`](zk_client::ClientBuilder::connection_timeout).
             ///
             /// # Cancellation
             ///
-            /// As [`acquire`](Self::acquire).
+            /// Same as [`acquire`](Self::acquire).
             pub async fn try_acquire(&self) -> Result<Option<crate::Guard>, crate::Error> {
                 self.lock.try_acquire().await
             }
 
-            #[doc = concat!($who, ", first come first, each as of one moment.")]
+            #[doc = concat!($who, ", in queue order.")]
+            ///
+            /// Each entry is a point-in-time snapshot.
             ///
             /// # Errors
             ///
-            /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request) where this client may not read their nodes, or
-            /// if there is no connection for as long as its requests wait for one.
+            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
+            ///   participants' nodes, or times out waiting for a connection.
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             #[doc(alias = "getParticipantNodes")]
             #[doc(alias = "contenders")]
             pub async fn participants(&self) -> Result<Vec<crate::Participant>, crate::Error> {
                 Ok(self.explain().await?.participants)
             }
 
-            /// The same for people to read, with what else is at the path: who holds, and whom each of the others waits for.
+            /// Returns a human-readable report of the holders and waiters.
+            ///
+            /// The report shows which participant blocks each waiter, and lists any other nodes
+            /// under the path.
             ///
             /// # Errors
             ///
-            /// As [`participants`](Self::participants).
+            /// Same as [`participants`](Self::participants).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn explain(&self) -> Result<crate::Explanation, crate::Error> {
                 self.lock.explain().await
             }
@@ -181,21 +204,28 @@ macro_rules! acquiring {
 }
 pub(super) use acquiring;
 
-/// The methods of a lock with one queue.
+/// Implements the methods of a lock backed by a single queue.
 macro_rules! queueing_lock {
     ($type:ty) => {
-        $crate::locks::lock::acquiring!($type, "the lock", "All who hold the lock or wait for it");
+        $crate::locks::lock::acquiring!(
+            $type,
+            "the lock",
+            "Returns the lock's holders and waiters"
+        );
 
         impl $type {
-            /// Queues, and returns when the place in the queue is certain; [`wait`](crate::PendingAcquire::wait) waits for the lock.
+            /// Joins the queue without waiting for the lock.
+            ///
+            /// Returns once the place in the queue is confirmed. Call
+            /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock.
             ///
             /// # Errors
             ///
-            /// As [`acquire`](Self::acquire).
+            /// Same as [`acquire`](Self::acquire).
             ///
             /// # Cancellation
             ///
-            /// As [`acquire`](Self::acquire).
+            /// Same as [`acquire`](Self::acquire).
             pub async fn enter(&self) -> Result<crate::PendingAcquire, crate::Error> {
                 crate::PendingAcquire::enter(&self.lock.queue).await
             }
@@ -204,25 +234,32 @@ macro_rules! queueing_lock {
 }
 pub(super) use queueing_lock;
 
-/// The options of a lock that queues, for its builder's field `options`.
+/// Implements the common setters for a lock builder that has an `options` field.
 macro_rules! queueing_options {
     ($type:ty) => {
         impl $type {
-            /// What the lock's nodes hold, for operators to read: by default the client's
-            /// [default data](zk_client::Client::default_data), this host's address, as with Curator. Keep it short.
+            /// Sets the data stored in the lock's nodes, which helps operators identify contenders.
+            ///
+            /// Defaults to the client's [default data](zk_client::Client::default_data), which is
+            /// this host's address, as in Curator. Keep the data short.
             pub fn node_data(mut self, data: impl Into<bytes::Bytes>) -> Self {
                 self.options.data = Some(data.into());
                 self
             }
 
-            /// Marks the lock as one whose holder listens to [revocations](crate::Guard::revocations): its nodes start empty, as
-            /// Curator's revocable locks do. (A guard can be asked for revocations without this.)
+            /// Creates the lock's nodes with empty data, as Curator does for revocable locks.
+            ///
+            /// Use this to indicate that the holder listens for
+            /// [revocations](crate::Guard::revocations). A guard can also receive revocations
+            /// without this option.
             pub fn revocable(self) -> Self {
                 self.node_data(bytes::Bytes::new())
             }
 
-            /// Fails a waiting acquire with [`Lost`](crate::ErrorKind::Lost) when its session ends, or its node is deleted for
-            /// another reason, instead of queueing again at the back.
+            /// Makes a pending acquire fail with [`Lost`](crate::ErrorKind::Lost) if its session
+            /// ends or its node is deleted.
+            ///
+            /// By default, the contender rejoins at the back of the queue instead.
             pub fn fail_on_session_loss(mut self) -> Self {
                 self.options.fail_on_session_loss = true;
                 self

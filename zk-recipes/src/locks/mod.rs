@@ -1,5 +1,7 @@
-//! Locks. Each is a type that takes a [`Client`](zk_client::Client) and a path; what they share is in [`lock`] and in
-//! [`kit`](crate::kit).
+//! Distributed locks and semaphores.
+//!
+//! Each lock is created from a [`Client`](zk_client::Client) and a path. Shared code lives in
+//! [`lock`] and [`kit`](crate::kit).
 
 mod leases;
 mod lock;

@@ -1,6 +1,7 @@
-//! `InterProcessMultiLock`: several locks as one.
+//! `InterProcessMultiLock`, which manages several locks as a single lock.
 //!
-//! The members are acquired one after the other, in their order, and released in the reverse order. It stores nothing of its own.
+//! The member locks are acquired in order and released in reverse order. The multi-lock creates no
+//! additional nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::kit::queue::Queue;
 use crate::kit::wait_timeout::WaitTimeout;
 use crate::participant::Participant;
 
-/// A lock, or a lease of a semaphore, as a part of an [`InterProcessMultiLock`].
+/// A lock or semaphore that is part of an [`InterProcessMultiLock`].
 #[derive(Clone, Debug)]
 pub struct LockMember(Member);
 
@@ -48,7 +49,7 @@ member!(
 );
 
 impl LockMember {
-    /// Its path.
+    /// Returns the path of the underlying lock or semaphore.
     pub fn path(&self) -> ZPath<'_> {
         match &self.0 {
             Member::Queue(lock) => lock.path(),
@@ -63,15 +64,17 @@ impl LockMember {
         }
     }
 
-    /// All who hold this lock or wait for it, first come first, each as of one moment.
+    /// Returns the lock's holders and waiters, in queue order.
+    ///
+    /// Each entry is a point-in-time snapshot.
     ///
     /// # Errors
     ///
-    /// As `participants` of the lock.
+    /// Same as the `participants` method of the underlying lock.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
         let explanation = match &self.0 {
             Member::Queue(lock) => lock.explain().await?,
@@ -96,7 +99,7 @@ impl LockMember {
     }
 }
 
-/// How long each of the locks is waited for.
+/// How long to wait for the member locks.
 #[derive(Clone, Copy, Debug)]
 enum WaitMode {
     Forever,
@@ -108,8 +111,11 @@ fn time_until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-/// Releases what is not wanted without the rest: others must not find it in their way, nor our next attempt. Without a connection that
-/// is left to the background, because the time is up.
+/// Releases a partially acquired set of locks so that it blocks neither other clients nor the next
+/// attempt.
+///
+/// The caller's timeout has already expired, so a disconnected client leaves the release to finish
+/// in the background.
 async fn release_partial(held: Guard) -> Result<(), Error> {
     let connection = ConnectionMonitor::new(held.client());
     let timeout = WaitTimeout::new(Duration::ZERO);
@@ -119,7 +125,7 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
     }
 }
 
-/// Several locks as one: all of them are held, or none.
+/// A group of locks that are acquired and released together, all or nothing.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -138,45 +144,49 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// # Ok(()) }
 /// ```
 ///
-/// The locks are acquired in the order in which they were given. Give them in the same order everywhere, such as that of their paths:
-/// one client that has the first lock and wants the second, and another one that has the second and wants the first, wait for each
-/// other for ever.
+/// The locks are acquired in the order they were added. Use the same order in every process, for
+/// example by sorting on path. Two clients that acquire the same locks in opposite orders can
+/// deadlock.
 ///
-/// One [`Guard`] holds all of them, and is lost with the first that is. Each lock has a token of its own:
-/// [`fencing_tokens`](Guard::fencing_tokens) has them in the order of the locks. [`fencing_token`](Guard::fencing_token) is that of the last
-/// lock only; do not give it to a resource that another one of them protects. Its [`fenced_multi`](Guard::fenced_multi) checks all of them, which needs them to be on one ensemble.
+/// A single [`Guard`] holds all the locks and is lost as soon as any one of them is lost. Each lock
+/// has a separate fencing token, and [`fencing_tokens`](Guard::fencing_tokens) returns them in lock
+/// order. [`fencing_token`](Guard::fencing_token) returns only the last lock's token, so do not
+/// pass it to a resource protected by one of the other locks. [`fenced_multi`](Guard::fenced_multi)
+/// checks every lock, which requires them all to be on the same ensemble.
 #[derive(Clone, Debug)]
 pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
 }
 
-/// The locks of an [`InterProcessMultiLock`]. From [`InterProcessMultiLock::builder`].
+/// A builder for an [`InterProcessMultiLock`], created by [`InterProcessMultiLock::builder`].
 #[derive(Clone, Debug, Default)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct MultiLockBuilder {
     members: Vec<LockMember>,
 }
 
 impl MultiLockBuilder {
-    /// Adds a lock behind those that were added before: a mutex, a side of a read-write lock, or a semaphore, of which one lease is
-    /// taken.
+    /// Appends a mutex, one side of a read-write lock, or a semaphore.
+    ///
+    /// For a semaphore, the multi-lock acquires one lease.
     pub fn lock(mut self, lock: impl Into<LockMember>) -> Self {
         self.members.push(lock.into());
         self
     }
 
-    /// The lock. Nothing is sent.
+    /// Builds the multi-lock without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument): there is no lock in it, or two on one path, or their clients see different roots.
+    /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if no locks were added, if two locks
+    /// have the same path, or if the locks' clients have different roots.
     pub fn build(self) -> Result<InterProcessMultiLock, Error> {
         let lock = InterProcessMultiLock {
             members: self.members.into(),
         };
         let invalid = |reason| Err(Error::new(lock.paths(), ErrorKind::InvalidArgument(reason)));
         let Some((first, others)) = lock.members.split_first() else {
-            return invalid("a multi-lock needs a lock; add one to its builder");
+            return invalid("multi-lock has no locks; add at least one to the builder");
         };
         let root = first.queue().client.root();
         if others
@@ -184,7 +194,8 @@ impl MultiLockBuilder {
             .any(|other| other.queue().client.root() != root)
         {
             return invalid(
-                "the clients of these locks see different roots; make them from one view",
+                "multi-lock members use clients with different roots; create them all from the \
+                 same client view",
             );
         }
         for (index, member) in lock.members.iter().enumerate() {
@@ -192,9 +203,7 @@ impl MultiLockBuilder {
                 .iter()
                 .any(|other| other.path() == member.path())
             {
-                return invalid(
-                    "two of these locks are on one path, and the second would wait for the first",
-                );
+                return invalid("two multi-lock members have the same path, which would deadlock");
             }
         }
         Ok(lock)
@@ -202,36 +211,39 @@ impl MultiLockBuilder {
 }
 
 impl InterProcessMultiLock {
-    /// Starts to list the locks.
+    /// Returns a builder with no locks.
     pub fn builder() -> MultiLockBuilder {
         MultiLockBuilder::default()
     }
 
-    /// The locks, in the order in which they are acquired.
+    /// Returns the member locks in acquisition order.
     pub fn members(&self) -> &[LockMember] {
         &self.members
     }
 
-    /// For errors: all of them.
+    /// Returns the member paths as a comma-separated list for error messages.
     fn paths(&self) -> String {
         let paths = self.members.iter().map(|member| member.path().to_string());
         paths.collect::<Vec<_>>().join(", ")
     }
 
-    /// Waits for all locks, one after the other. If one is lost while others are waited for, all are released, and it begins again.
+    /// Acquires all the locks in order, waiting for each as needed.
+    ///
+    /// If a lock is lost while waiting for a later one, releases all of them and starts over.
     ///
     /// # Errors
     ///
-    /// Those of the locks. What was acquired is released then. [`Lost`](ErrorKind::Lost) only if one of the locks is told to fail with
-    /// its session.
+    /// Returns the first error from a member lock, after which the locks acquired so far are
+    /// released. Returns [`Lost`](ErrorKind::Lost) only if a member was built with
+    /// `fail_on_session_loss`.
     ///
     /// # Panics
     ///
-    /// As the locks.
+    /// Panics if polled outside a tokio runtime.
     ///
     /// # Cancellation
     ///
-    /// Safe: what was acquired is released, in the background.
+    /// Cancel safe. The locks acquired so far are released in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
         loop {
             if let Some(guard) = self.acquire_all(WaitMode::Forever).await? {
@@ -240,37 +252,41 @@ impl InterProcessMultiLock {
         }
     }
 
-    /// As [`acquire`](Self::acquire), but waits for `timeout` at most, for all of them together; `None` when the time is up, with none
-    /// held.
+    /// Like [`acquire`](Self::acquire), but returns `None` if the locks are not all acquired within
+    /// `timeout`.
+    ///
+    /// The timeout covers all the locks together. None of them is held after a timeout.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
-        // A limit beyond what a clock can show is none.
+        // Treat a timeout that overflows `Instant` as unlimited.
         let deadline = Instant::now().checked_add(timeout);
         self.acquire_all(deadline.map_or(WaitMode::Forever, WaitMode::Until))
             .await
     }
 
-    /// Acquires all locks if there is nobody to wait for; `None` otherwise.
+    /// Acquires all the locks if they are available without waiting, or returns `None`.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         self.acquire_all(WaitMode::NoWait).await
     }
 
-    /// Acquires each, in order. `None` if one was not granted, with all released; it begins again when one is lost meanwhile.
+    /// Acquires each member in order, starting over if a held lock is lost along the way.
+    ///
+    /// If a member is not granted, releases the others and returns `None`.
     async fn acquire_all(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
         loop {
             let mut held = None::<Guard>;

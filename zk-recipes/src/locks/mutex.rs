@@ -1,6 +1,7 @@
-//! `InterProcessMutex`: a fair, re-entrant mutex between processes.
+//! `InterProcessMutex`, a fair, reentrant distributed mutex.
 //!
-//! Here are the names of its nodes and its options. The rest is common to all [locks](super::lock).
+//! This module defines the mutex's node names and options. The rest of the implementation is shared
+//! with the other [locks](super::lock).
 
 use zk_client::{Client, IntoPath};
 
@@ -16,8 +17,10 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
 }
 
-/// A mutex between processes: one at a time holds it, first come first served. Same nodes as Curator's
-/// `InterProcessMutex`, so Java and Rust can contend on one path.
+/// A fair distributed mutex, granted to one contender at a time in FIFO order.
+///
+/// The node layout matches Curator's `InterProcessMutex`, so Java and Rust programs can contend for
+/// the same lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -29,7 +32,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
 ///
-/// // Another instance on the same path is another contender, in whichever process it is.
+/// // A second instance on the same path is a separate contender, even in the same process.
 /// let other = InterProcessMutex::new(&client, "/locks/report")?;
 /// assert!(other.try_acquire().await?.is_none());
 ///
@@ -38,31 +41,50 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Two instances on one path are two contenders, also in one process on one session: a task
-/// that acquires one while holding the other waits for itself. Re-entry goes through a [guard](Guard::reenter) or an
-/// [`Owner`] of one instance.
+/// Clones refer to the same instance. Two instances on the same path are separate contenders even
+/// if they share a process and a session, so a task that acquires one while holding the other
+/// deadlocks. To acquire the lock reentrantly, use [`Guard::reenter`] or an [`Owner`] with a single
+/// instance.
 ///
-/// The access list of the lock's nodes, and of the parents that are made for them, is the [client's](Client::with_acl): all who
-/// contend must be able to read each other's nodes, or else their acquire fails as soon as it has to wait, and to create and delete
-/// nodes in the path.
+/// The lock's nodes, and any parents created for them, use the [client's ACL](Client::with_acl).
+/// All contenders need permission to create and delete nodes under the path. They must also be able
+/// to read each other's nodes, or an acquire fails as soon as it has to wait.
 ///
 /// # Other recipes on the same path
 ///
-/// A [`LeaderSelector`](crate::LeaderSelector), also Curator's, queues with the nodes of a mutex: the two wait for each other, and on one
-/// path either a selector leads or a mutex is held. All others have nodes of their own, for which a mutex does not wait: a
-/// [`LeaderLatch`](crate::LeaderLatch), an [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock), a
-/// [semaphore](crate::InterProcessSemaphoreV2) and the locks of kazoo. A mutex that finds one of them before its own fails with
-/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict). Those that come later do not end what is held. They are refused themselves if they are of
-/// this crate, except for semaphores, which do not look at the path itself; Java's and kazoo's are not, and hold beside the holder.
+/// A [`LeaderSelector`](crate::LeaderSelector), including Curator's, uses the same nodes as a
+/// mutex. The two exclude each other, so the mutex cannot be held while a selector on the same path
+/// is the leader.
 ///
-/// # What a lost session means
+/// [`LeaderLatch`](crate::LeaderLatch),
+/// [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock),
+/// [semaphores](crate::InterProcessSemaphoreV2) and kazoo's locks use different nodes, which a
+/// mutex does not wait for. A mutex that finds such a node ahead of its own fails with
+/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
 ///
-/// | | holding | waiting |
-/// |---|---|---|
-/// | connection lost | guard `Suspended`: in doubt; [`run`](Guard::run) goes on while nobody else can hold | goes on waiting: the place in the queue lives with the session |
-/// | back, same session | the node is looked at, then `GuardInner` again | nothing to do: the watches were restored |
-/// | session over | guard `Lost`, for good; `release` says so | queues again at the back, with the new session; or [fails](MutexBuilder::fail_on_session_loss) |
-/// | client closed | guard `Lost` | [`Closed`](crate::ErrorKind::Closed) |
+/// A conflicting recipe that arrives later does not affect the current holder. This crate's recipes
+/// then fail with the same error, except for semaphores, which do not inspect the path itself. Java
+/// and kazoo recipes do not detect the conflict and acquire their lock while the mutex is still
+/// held.
+///
+/// # Connection loss and session expiry
+///
+/// While the lock is held:
+///
+/// * If the connection is lost, the guard becomes `Suspended`. [`run`](Guard::run) continues for as
+///   long as no other client can have acquired the lock.
+/// * If the client reconnects with the same session, the guard verifies its node and returns to
+///   `Held`.
+/// * If the session expires, the guard is permanently `Lost`, and `release` reports the loss.
+/// * If the client is closed, the guard is `Lost`.
+///
+/// While waiting for the lock:
+///
+/// * If the connection is lost, the contender keeps its place in the queue for as long as the
+///   session lives. Its watches are restored on reconnect.
+/// * If the session expires, the contender rejoins at the back of the queue in the new session, or
+///   fails if [`fail_on_session_loss`](MutexBuilder::fail_on_session_loss) is set.
+/// * If the client is closed, the acquire fails with [`Closed`](crate::ErrorKind::Closed).
 #[derive(Clone, Debug)]
 #[doc(alias = "InterProcessLock")]
 #[doc(alias = "Lock")]
@@ -72,7 +94,7 @@ pub struct InterProcessMutex {
 
 queueing_lock!(InterProcessMutex);
 
-/// Options of an [`InterProcessMutex`]. From [`InterProcessMutex::builder`].
+/// A builder for an [`InterProcessMutex`], created by [`InterProcessMutex::builder`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -90,7 +112,7 @@ queueing_lock!(InterProcessMutex);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct MutexBuilder {
     client: Client,
     path: String,
@@ -101,27 +123,35 @@ pub struct MutexBuilder {
 queueing_options!(MutexBuilder);
 
 impl MutexBuilder {
-    /// Another name before the sequence number than Curator's `lock-`; children with other names are no contenders. With
-    /// kazoo's `__lock__` a path can be shared with kazoo's `Lock`, and no longer with Curator; with kazoo's `ReadLock`, too, if the mutex
-    /// [respects](Self::extra_lock_name) `__rlock__`.
+    /// Sets the node name that precedes the sequence number. Defaults to Curator's `lock-`.
+    ///
+    /// Children with other names are not treated as contenders. Use `__lock__` to share the path
+    /// with kazoo's `Lock` instead of with Curator. To share it with kazoo's `ReadLock` as well,
+    /// pass `__rlock__` to [`extra_lock_name`](Self::extra_lock_name).
     pub fn lock_name(mut self, name: impl Into<String>) -> Self {
         self.rules = mutex_rules(name);
         self
     }
 
-    /// Also waits for children whose names end in `name` and a sequence number. One way only: whoever made them, Curator for
-    /// one, may not wait for ours. Without this an acquire behind the locks of kazoo [fails](crate::ErrorKind::RecipeConflict). Call after [`lock_name`](Self::lock_name).
+    /// Makes the mutex also wait for children whose names end in `name` and a sequence number.
+    ///
+    /// This works in one direction only: the clients that create those nodes, such as Curator,
+    /// might not wait for this mutex. Without this option, an acquire that finds a kazoo lock ahead
+    /// of it fails with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+    ///
+    /// Call this after [`lock_name`](Self::lock_name), which resets the extra names.
     pub fn extra_lock_name(mut self, name: impl Into<String>) -> Self {
         self.rules = self.rules.with_role(Role::exclusive(name));
         self
     }
 
-    /// The mutex. Nothing is sent.
+    /// Builds the mutex without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath) and [`BadName`](crate::ErrorKind::BadName): the path, or the lock's name, is
-    /// malformed; [`TooLarge`](crate::ErrorKind::TooLarge).
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// * [`BadName`](crate::ErrorKind::BadName) if the lock name is malformed.
+    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the node data is too large.
     pub fn build(self) -> Result<InterProcessMutex, Error> {
         let queue = Queue::new(&self.client, &self.path, self.rules, self.options)?;
         Ok(InterProcessMutex {
@@ -131,16 +161,19 @@ impl MutexBuilder {
 }
 
 impl InterProcessMutex {
-    /// A mutex on `path`, with the defaults of the [builder](Self::builder). Nothing is sent.
+    /// Creates a mutex on `path` with the [default options](Self::builder), without contacting the
+    /// server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).build()
     }
 
-    /// Starts to describe a mutex on `path`, the parent of the lock's nodes. It is made when needed, as a container.
+    /// Returns a builder for a mutex on `path`.
+    ///
+    /// `path` is the parent of the lock's nodes. It is created on demand as a container node.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> MutexBuilder {
         MutexBuilder {
             client: client.clone(),
@@ -150,23 +183,25 @@ impl InterProcessMutex {
         }
     }
 
-    /// Acquires the lock for `owner`: at once, and without a request, if that owner holds it already through this instance.
-    /// The lock is let go when the last of the owner's guards is.
+    /// Acquires the lock reentrantly on behalf of `owner`.
     ///
-    /// Two tasks that acquire for one owner at the same time share what the first of them gets.
+    /// If `owner` already holds the lock through this instance, returns immediately without
+    /// contacting the server. The lock is released when the owner's last guard is released.
+    /// Concurrent calls for the same owner share a single acquisition.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire).
     pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
         self.lock.acquire_as(owner).await
     }
 
-    /// Whether `owner` holds the lock through this instance, and is not in doubt about it.
+    /// Returns `true` if `owner` holds the lock through this instance and the lock is neither
+    /// suspended nor lost.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
         self.lock.is_held_by(owner, |holds| &holds.exclusive)
     }

@@ -1,7 +1,7 @@
-//! Owner tokens: re-entry for code to which a guard cannot be passed.
+//! Owner tokens, which make locks reentrant for code that cannot be passed a guard.
 //!
-//! A token is an identity and nothing else. Each lock keeps what each owner holds, because re-entry is per instance, as
-//! it is in Java.
+//! A token is only an identity. As in Curator, reentrancy is per lock instance, so each instance
+//! tracks its own owners.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,11 @@ use crate::guard::{Guard, GuardInner};
 
 static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Who acquires: equal owners share what one of them holds through one instance of a lock.
+/// An identity for reentrant locking.
 ///
-/// Threads do not identify anybody here, since tasks move between them; a token does. Clones are equal; each
-/// [`new`](Self::new) one is like no other.
+/// An owner that holds a lock can acquire it again through the same lock instance without waiting.
+/// The token takes the place of Java's thread identity, because tasks move between threads. Clones
+/// represent the same owner; each call to [`new`](Self::new) creates a distinct one.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -26,7 +27,7 @@ static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// let owner = Owner::new();
 /// let outer = mutex.acquire_as(&owner).await?;
-/// let inner = mutex.acquire_as(&owner).await?; // at once: the owner holds the lock already
+/// let inner = mutex.acquire_as(&owner).await?; // reentrant: returns immediately
 /// drop(outer);
 /// assert!(mutex.is_held_by(&owner));
 /// assert!(inner.is_held());
@@ -36,31 +37,37 @@ static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 pub struct Owner(u64);
 
 impl Owner {
-    /// An owner unlike all others of this process.
+    /// Creates an owner that is unique within this process.
     #[expect(
         clippy::new_without_default,
-        reason = "a default value that differs each time would surprise"
+        reason = "a `Default` that returns a different value each time would be surprising"
     )]
     pub fn new() -> Self {
         Self(NEXT_OWNER_ID.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// What an owner holds of one lock.
+/// One owner's holds on one lock instance.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerState {
-    /// Locked over an acquire, so that two tasks of one owner do not queue behind each other.
+    /// Held during an acquire, so that two tasks with the same owner do not queue behind each
+    /// other.
     pub(crate) acquire_lock: tokio::sync::Mutex<()>,
     pub(crate) exclusive: OwnerHold,
     pub(crate) shared: OwnerHold,
 }
 
-/// What an owner holds, for as long as it has guards. It can be read while the owner acquires something else.
+/// A weak reference to an owner's hold, valid while any of its guards exists.
+///
+/// It can be read while the owner has another acquire in progress.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerHold(Mutex<Weak<GuardInner>>);
 
 impl OwnerHold {
-    /// Another guard. In doubt it may still be held, and queueing behind the own node would last as long as the doubt.
+    /// Returns another guard for the hold, unless it has been released or lost.
+    ///
+    /// A hold that is in doubt is reentered too. Its node may still exist, so a new acquire would
+    /// queue behind that node until the doubt is resolved.
     pub(crate) fn reenter(&self) -> Option<Guard> {
         let inner = self.lock().upgrade()?;
         (!inner.state().is_final()).then(|| Guard::new(inner))
@@ -75,12 +82,13 @@ impl OwnerHold {
     }
 }
 
-/// What each owner holds of one lock.
+/// The per-owner state of one lock instance.
 #[derive(Debug, Default)]
 pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnerState>>>);
 
 impl Owners {
-    /// What this owner holds. Owners that hold nothing, and for whom nothing is acquired, are forgotten on the way.
+    /// Returns the state of `owner`, and evicts owners that have no hold and no acquire in
+    /// progress.
     pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
         let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         owners.retain(|_, state| {
@@ -103,7 +111,7 @@ mod tests {
         for _ in 0..100 {
             drop(owners.state_of(&Owner::new()));
         }
-        // The last of the hundred goes with the next call.
+        // The last idle owner is not evicted until the next call.
         assert_eq!(owners.0.lock().unwrap().len(), 2);
         assert!(Arc::ptr_eq(&acquiring, &owners.state_of(&busy)));
         drop(acquiring);

@@ -1,7 +1,7 @@
-//! `InterProcessReadWriteLock`: many readers or one writer, between processes.
+//! A distributed read-write lock, [`InterProcessReadWriteLock`].
 //!
-//! Here are the names of its nodes, their rules, and what an owner may hold at the same time. The rest is common to all
-//! [locks](super::lock).
+//! This module defines the node names, the ordering rules and which sides an owner may hold
+//! together. Everything else is shared with the other [locks](super::lock).
 
 use std::sync::Arc;
 
@@ -17,8 +17,10 @@ use crate::kit::names::{READER_NAME, WRITER_NAME};
 use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 
-/// A lock between processes that many can hold for reading, or one for writing. First come first served: a reader waits for the
-/// writers that came before it, a writer for everybody who did. It uses the same nodes as Curator's `InterProcessReadWriteLock`.
+/// A fair distributed lock that is held by either many readers or one writer.
+///
+/// A reader waits for all earlier writers, and a writer waits for all earlier readers and writers.
+/// The node layout is compatible with Curator's `InterProcessReadWriteLock`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -27,36 +29,41 @@ use crate::kit::queue::{Queue, QueueOptions};
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use zk_recipes::InterProcessReadWriteLock;
 ///
-/// let lock = InterProcessReadWriteLock::new(&client, "/locks/catalogue")?;
-/// let one = lock.read_lock().acquire().await?;
-/// let other = lock.read_lock().acquire().await?;
+/// let lock = InterProcessReadWriteLock::new(&client, "/locks/catalog")?;
+/// let first = lock.read_lock().acquire().await?;
+/// let second = lock.read_lock().acquire().await?;
 /// assert!(lock.write_lock().try_acquire().await?.is_none());
-/// drop((one, other));
+/// drop((first, second));
 ///
 /// let writer = lock.write_lock().acquire().await?;
-/// let reader = lock.downgrade(writer).await?; // no other writer comes in between
+/// let reader = lock.downgrade(writer).await?; // no other writer can get in between
 /// assert!(lock.read_lock().try_acquire().await?.is_some());
 /// # drop(reader);
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Access lists, lost sessions and other recipes on the same path are as with
-/// [`InterProcessMutex`](crate::InterProcessMutex), which is one of those others.
+/// Clones refer to the same lock instance. ACLs, session loss and other recipes on the same path
+/// are handled as for [`InterProcessMutex`](crate::InterProcessMutex). A mutex on the same path
+/// counts as a conflicting recipe.
 ///
-/// # From one side to the other
+/// # Downgrading and upgrading
 ///
-/// A writer can go on as a reader: with [`downgrade`](Self::downgrade), or as an [`Owner`] that acquires the
-/// [`read_lock`](Self::read_lock) while it holds the [`write_lock`](Self::write_lock). It keeps its
-/// [fencing token](Guard::fencing_token).
+/// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the
+/// [`read_lock`](Self::read_lock) with the [`Owner`] that holds the
+/// [`write_lock`](Self::write_lock). It keeps its [fencing token](Guard::fencing_token).
 ///
-/// A reader cannot become a writer: two that tried would wait for each other. It has to release the lock first. An owner that
-/// tries is [told so](ErrorKind::UpgradeWouldDeadlock); without an owner the lock does not know who asks, and a task that waits for the
-/// write lock while it holds the read lock waits for itself.
+/// A reader cannot upgrade to a writer, because two readers that both tried would deadlock. Release
+/// the read lock first. An owner that attempts an upgrade gets
+/// [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock). Without an owner the lock cannot
+/// identify the caller, so a task that waits for the write lock while holding the read lock
+/// deadlocks.
 ///
 /// # Fencing tokens
 ///
-/// The token of a writer is greater than those of all earlier holders. Several readers hold at the same time, and a resource that
-/// refuses smaller tokens would refuse the first of them: readers that write use [`fenced_multi`](Guard::fenced_multi).
+/// A writer's token is greater than the tokens of all earlier holders. Concurrent readers have
+/// different tokens, so a resource that rejects smaller tokens would reject an earlier reader that
+/// still holds the lock. Readers that need to write should use
+/// [`fenced_multi`](Guard::fenced_multi) instead.
 #[derive(Clone, Debug)]
 #[doc(alias = "ReadLock")]
 #[doc(alias = "WriteLock")]
@@ -65,13 +72,17 @@ pub struct InterProcessReadWriteLock {
     write: WriteLock,
 }
 
-/// The side of an [`InterProcessReadWriteLock`] that many can hold. From [`read_lock`](InterProcessReadWriteLock::read_lock).
+/// The shared side of an [`InterProcessReadWriteLock`].
+///
+/// Returned by [`read_lock`](InterProcessReadWriteLock::read_lock).
 #[derive(Clone, Debug)]
 pub struct ReadLock {
     pub(super) lock: QueueLock,
 }
 
-/// The side of an [`InterProcessReadWriteLock`] that one can hold. From [`write_lock`](InterProcessReadWriteLock::write_lock).
+/// The exclusive side of an [`InterProcessReadWriteLock`].
+///
+/// Returned by [`write_lock`](InterProcessReadWriteLock::write_lock).
 #[derive(Clone, Debug)]
 pub struct WriteLock {
     pub(super) lock: QueueLock,
@@ -80,9 +91,11 @@ pub struct WriteLock {
 queueing_lock!(ReadLock);
 queueing_lock!(WriteLock);
 
-/// Options of an [`InterProcessReadWriteLock`]. From [`InterProcessReadWriteLock::builder`].
+/// A builder for an [`InterProcessReadWriteLock`].
+///
+/// Created by [`InterProcessReadWriteLock::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct ReadWriteLockBuilder {
     client: Client,
     path: String,
@@ -92,11 +105,12 @@ pub struct ReadWriteLockBuilder {
 queueing_options!(ReadWriteLockBuilder);
 
 impl ReadWriteLockBuilder {
-    /// The lock. Nothing is sent.
+    /// Builds the lock without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`TooLarge`](ErrorKind::TooLarge).
+    /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the node data exceeds the size limit.
     pub fn build(self) -> Result<InterProcessReadWriteLock, Error> {
         let side = |own: Role, other: Role| {
             let rules = QueueRules::new(own).with_role(other).reject_other_recipes();
@@ -118,16 +132,19 @@ impl ReadWriteLockBuilder {
 }
 
 impl InterProcessReadWriteLock {
-    /// A lock on `path`, with the defaults of the [builder](Self::builder). Nothing is sent.
+    /// Creates a lock on `path` with the default [options](Self::builder), without contacting the
+    /// server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).build()
     }
 
-    /// Starts to describe a lock on `path`, the parent of the lock's nodes. It is made when needed, as a container.
+    /// Returns a builder for a lock on `path`.
+    ///
+    /// `path` is the parent of the lock nodes. It is created on demand as a container node.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> ReadWriteLockBuilder {
         ReadWriteLockBuilder {
             client: client.clone(),
@@ -136,48 +153,56 @@ impl InterProcessReadWriteLock {
         }
     }
 
-    /// The path that is contended for.
+    /// Returns the lock's path.
     pub fn path(&self) -> ZPath<'_> {
         self.read.path()
     }
 
-    /// The side that many can hold at the same time.
+    /// Returns the read lock, which many readers can hold concurrently.
     #[doc(alias = "readLock")]
     pub fn read_lock(&self) -> &ReadLock {
         &self.read
     }
 
-    /// The side that one can hold, while nobody holds the other one.
+    /// Returns the write lock, which excludes all readers and other writers.
     #[doc(alias = "writeLock")]
     pub fn write_lock(&self) -> &WriteLock {
         &self.write
     }
 
-    /// Goes on as a reader: other readers may hold the lock then, too, and no writer comes in between. The new guard has the token of
-    /// the writer. Other guards of the same acquisition keep the lock for writing until they are gone.
+    /// Atomically downgrades a write lock to a read lock.
     ///
-    /// After 2^31 creates below the lock's path the numbers of its nodes say nothing about their order, and a node cannot be given
-    /// the place of another one. Then the lock stays held for writing.
+    /// Other readers may then acquire the lock, but no writer can get in between. The returned
+    /// guard keeps the writer's fencing token. If other guards share the same acquisition, the
+    /// write lock stays held until they are all dropped.
+    ///
+    /// After 2^31 creates under the lock's path, sequence numbers no longer reflect creation order,
+    /// so a read node cannot take over the write node's position. In that case the returned guard
+    /// still holds the write lock.
     ///
     /// # Errors
     ///
-    /// The lock is released then, if it is still held.
+    /// On error, `writer` is dropped, which releases the lock if it is still held.
     ///
-    /// * [`WriteLockNotHeld`](ErrorKind::WriteLockNotHeld): this is no guard of the lock's other side, or one of a multi-lock, or another
-    ///   client acquired it;
-    /// * [`Lost`](ErrorKind::Lost), [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request) if the server refuses a request.
+    /// * [`WriteLockNotHeld`](ErrorKind::WriteLockNotHeld) if `writer` is not a write guard of this
+    ///   lock, belongs to a multi-lock, or was acquired by another client.
+    /// * [`Lost`](ErrorKind::Lost) if the lock was lost.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the server rejects a request.
     ///
     /// # Cancellation
     ///
-    /// The lock is released, in the background.
+    /// Dropping the future releases the lock in the background.
     pub async fn downgrade(&self, writer: Guard) -> Result<Guard, Error> {
         let node = writer.path();
         let rules = &self.write.lock.queue.rules;
         let is_ours = node.parent().is_some_and(|parent| parent == self.path())
             && rules.has_own_role(node.name().unwrap_or_default())
-            // The guard of a multi-lock has nodes of other locks, too, whose places say nothing here.
+            // A multi-lock guard also covers nodes of other locks, whose positions mean nothing in
+            // this queue.
             && writer.holds().len() == 1;
-        // The session first: when the client has another one, it does not hold any more what it held in the last.
+        // Read the session id before `is_held`. Once the client has a new session, guards from the
+        // old one no longer count as held, so they are not mistaken for another client's.
         let session = self.write.lock.queue.client.session_id();
         let is_other_session = session != writer.session_id() && writer.is_held();
         if !is_ours || is_other_session {
@@ -195,16 +220,19 @@ impl InterProcessReadWriteLock {
 }
 
 impl ReadLock {
-    /// Acquires the lock for reading, for `owner`: at once if that owner holds it already through this instance, for reading or for
-    /// writing. What it holds for writing stays held until those guards are gone.
+    /// Acquires the read lock on behalf of `owner`.
+    ///
+    /// This does not wait for other holders if `owner` already holds the read lock or the write
+    /// lock through this instance. A write lock that the owner holds stays held until its guards
+    /// are dropped.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
         let state = self.lock.owners.state_of(owner);
         let _acquire_guard = state.acquire_lock.lock().await;
@@ -219,12 +247,14 @@ impl ReadLock {
         Ok(guard)
     }
 
-    /// Whether `owner` holds the lock for reading through this instance, and is not in doubt about it.
+    /// Returns `true` if `owner` holds the read lock through this instance and the hold is not in
+    /// doubt.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
         self.lock.is_held_by(owner, |state| &state.shared)
     }
 
-    /// Another guard, for reading, of what `writer` holds; `None` where that is not possible.
+    /// Returns a read guard at the queue position of `writer`, or `None` if a downgrade is not
+    /// possible.
     async fn downgrade_from(&self, writer: &Guard) -> Result<Option<Guard>, Error> {
         let queue = &self.lock.queue;
         let held = &writer.holds()[0];
@@ -235,16 +265,19 @@ impl ReadLock {
 }
 
 impl WriteLock {
-    /// Acquires the lock for writing, for `owner`: at once, and without a request, if that owner holds it so already through this
-    /// instance.
+    /// Acquires the write lock on behalf of `owner`.
+    ///
+    /// If `owner` already holds the write lock through this instance, this returns immediately
+    /// without sending a request.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock) if the owner would wait for itself.
+    /// Returns [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock) if `owner` holds only the
+    /// read lock. See [`acquire`](Self::acquire) for the other errors.
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
         let state = self.lock.owners.state_of(owner);
         let _acquire_guard = state.acquire_lock.lock().await;
@@ -260,7 +293,8 @@ impl WriteLock {
         Ok(guard)
     }
 
-    /// Whether `owner` holds the lock for writing through this instance, and is not in doubt about it.
+    /// Returns `true` if `owner` holds the write lock through this instance and the hold is not in
+    /// doubt.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
         self.lock.is_held_by(owner, |state| &state.exclusive)
     }

@@ -1,6 +1,6 @@
-//! `InterProcessSemaphoreV2`, which has a limited number of leases, and `InterProcessSemaphoreMutex`, which has one.
+//! A distributed counting semaphore, and a mutex built on a semaphore with one lease.
 //!
-//! Here is what users see of them. How leases are acquired is in [`leases`](super::leases).
+//! This module contains the public API. The acquisition logic is in [`leases`](super::leases).
 
 use std::time::Duration;
 
@@ -12,9 +12,10 @@ use crate::error::Error;
 use crate::guard::Guard;
 use crate::kit::queue::QueueOptions;
 
-/// A semaphore between processes: a limited number of leases, first come first served. It uses the same nodes as Curator's
-/// `InterProcessSemaphoreV2`. Curator's older `InterProcessSemaphore` is
-/// deprecated and uses other nodes; this crate does not have it.
+/// A fair distributed semaphore with a limited number of leases.
+///
+/// The node layout is compatible with Curator's `InterProcessSemaphoreV2`. Curator's deprecated
+/// `InterProcessSemaphore` uses a different layout and is not supported.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -30,21 +31,23 @@ use crate::kit::queue::QueueOptions;
 /// two.release().await?;
 /// assert!(uploads.try_acquire().await?.is_some());
 ///
-/// // The number may be in a node, and change while leases are out.
+/// // The limit can be stored in a node and changed while leases are held.
 /// let limit = SharedCount::new(&client, "/app/workers/limit", 5)?;
 /// let workers = InterProcessSemaphoreV2::new(&client, "/app/workers/semaphore", &limit)?;
 /// # let lease = workers.acquire().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// All who use one path must agree on the number of leases. If it becomes smaller, nobody loses a lease: new ones are given again when
-/// enough have been returned.
+/// All clients that use the same path must agree on the number of leases. Lowering the limit does
+/// not revoke any lease; new leases are granted again once enough have been released.
 ///
-/// Several leases are one [`Guard`], which is lost with the first of them. Work that writes under a lease uses
-/// [`fenced_multi`](Guard::fenced_multi): a resource that refuses smaller fencing tokens would refuse one of two holders.
+/// Leases acquired together share one [`Guard`], which is lost as soon as any of them is lost. To
+/// write under a lease, use [`fenced_multi`](Guard::fenced_multi). A resource that rejects smaller
+/// fencing tokens would reject one of two concurrent holders.
 ///
-/// A clone is the same instance. Access lists and lost sessions are as with [`InterProcessMutex`](crate::InterProcessMutex); leases are
-/// not re-entrant, but [`Guard::reenter`] shares one.
+/// Clones refer to the same semaphore instance. ACLs and session loss are handled as for
+/// [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
+/// [`Guard::reenter`] can share one.
 #[derive(Clone, Debug)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {
@@ -54,12 +57,14 @@ pub struct InterProcessSemaphoreV2 {
 acquiring!(
     InterProcessSemaphoreV2,
     "a lease",
-    "The leases that are out, and those who wait for one"
+    "Returns the lease holders and waiters"
 );
 
-/// Options of an [`InterProcessSemaphoreV2`]. From [`InterProcessSemaphoreV2::builder`].
+/// A builder for an [`InterProcessSemaphoreV2`].
+///
+/// Created by [`InterProcessSemaphoreV2::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it builds"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct SemaphoreBuilder {
     client: Client,
     path: String,
@@ -70,11 +75,12 @@ pub struct SemaphoreBuilder {
 queueing_options!(SemaphoreBuilder);
 
 impl SemaphoreBuilder {
-    /// The semaphore. Nothing is sent.
+    /// Builds the semaphore without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed; [`TooLarge`](crate::ErrorKind::TooLarge).
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the node data exceeds the size limit.
     pub fn build(self) -> Result<InterProcessSemaphoreV2, Error> {
         let lock = Semaphore::new(&self.client, &self.path, self.leases, self.options)?;
         Ok(InterProcessSemaphoreV2 { lock })
@@ -82,11 +88,13 @@ impl SemaphoreBuilder {
 }
 
 impl InterProcessSemaphoreV2 {
-    /// A semaphore on `path` with so many leases, and the defaults of the [builder](Self::builder). Nothing is sent.
+    /// Creates a semaphore on `path` with the given number of leases.
+    ///
+    /// This uses the default [options](Self::builder) and does not contact the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -95,7 +103,7 @@ impl InterProcessSemaphoreV2 {
         Self::builder(client, path, leases).build()
     }
 
-    /// Starts to describe a semaphore on `path` with so many leases.
+    /// Returns a builder for a semaphore on `path` with the given number of leases.
     pub fn builder<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -109,28 +117,34 @@ impl InterProcessSemaphoreV2 {
         }
     }
 
-    /// Acquires several leases. While it waits for the last of them it keeps the others, and those behind it wait.
+    /// Acquires several leases and returns one guard for all of them.
+    ///
+    /// While waiting for the remaining leases, the caller keeps the ones it already has and blocks
+    /// later waiters.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); [`InvalidLeaseCount`](crate::ErrorKind::InvalidLeaseCount) if there never are so many, or for none.
+    /// Returns [`InvalidLeaseCount`](crate::ErrorKind::InvalidLeaseCount) if `leases` is zero or
+    /// exceeds the semaphore's fixed limit. See [`acquire`](Self::acquire) for the other errors.
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     pub async fn acquire_many(&self, leases: u32) -> Result<Guard, Error> {
         self.lock.acquire_many(leases).await
     }
 
-    /// As [`acquire_many`](Self::acquire_many), but waits for `timeout` at most; `None` when the time is up, with all of them returned.
+    /// Like [`acquire_many`](Self::acquire_many), but waits for at most `timeout`.
+    ///
+    /// On timeout, releases any leases acquired so far and returns `None`.
     ///
     /// # Errors
     ///
-    /// As [`acquire_many`](Self::acquire_many).
+    /// See [`acquire_many`](Self::acquire_many).
     ///
     /// # Cancellation
     ///
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     pub async fn acquire_many_timeout(
         &self,
         leases: u32,
@@ -140,8 +154,11 @@ impl InterProcessSemaphoreV2 {
     }
 }
 
-/// A mutex between processes that is a semaphore with one lease. It uses the same nodes as Curator's `InterProcessSemaphoreMutex`; a
-/// lock that no Java program shares is better an [`InterProcessMutex`](crate::InterProcessMutex), which takes half the requests.
+/// A distributed mutex implemented as a semaphore with one lease.
+///
+/// The node layout is compatible with Curator's `InterProcessSemaphoreMutex`. Unless the lock is
+/// shared with a Java program, prefer [`InterProcessMutex`](crate::InterProcessMutex), which needs
+/// half as many requests.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -164,15 +181,15 @@ pub struct InterProcessSemaphoreMutex {
 acquiring!(
     InterProcessSemaphoreMutex,
     "the lock",
-    "All who hold the lock or wait for it"
+    "Returns the lock's holders and waiters"
 );
 
 impl InterProcessSemaphoreMutex {
-    /// A mutex on `path`. Nothing is sent.
+    /// Creates a mutex on `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let (path, options) = (path.into_path(), QueueOptions::default());
         let lock = Semaphore::new(client, &path, LeaseCount::from(1), options)?;

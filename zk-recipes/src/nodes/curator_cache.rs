@@ -1,4 +1,4 @@
-//! `CuratorCache`: the nodes below a path, in memory and equal to the server's.
+//! An in-memory cache of a subtree, [`CuratorCache`].
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -13,8 +13,10 @@ use crate::kit::tree_cache::node::CachedNode;
 use crate::kit::tree_cache::tree::{Entry, Tree};
 use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
-/// The nodes below a path, in the memory of this process: a configuration, for example, or whatever is read more often than it changes.
-/// Reading it asks no server. It follows the server through lost connections and sessions.
+/// An in-memory copy of a subtree that is kept in sync with the server.
+///
+/// Use it for configuration or other data that is read more often than it changes. Reads are served
+/// locally. The cache recovers from connection loss and session expiry automatically.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -23,60 +25,72 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use zk_recipes::{CacheChange, CuratorCache};
 ///
-/// client.create("/config/colour", "blue").with_parents().await?;
+/// client.create("/config/color", "blue").with_parents().await?;
 /// let cache = CuratorCache::start(&client, "/config")?;
-/// cache.wait_live().await?; // everything is there
-/// assert_eq!(cache.get("/config/colour").ok_or("no colour")?.data(), b"blue");
+/// cache.wait_live().await?; // wait for the initial load
+/// assert_eq!(cache.get("/config/color").ok_or("not cached")?.data(), b"blue");
 ///
 /// let mut changes = cache.changes();
 /// while let Some(change) = changes.next().await.transpose()? {
 ///     match change {
-///         CacheChange::Created(node) => println!("{} is there", node.path()),
-///         CacheChange::Changed { old, new } => println!("{:?} is {:?} now", old.data(), new.data()),
-///         CacheChange::Deleted(node) => println!("{} is gone", node.path()),
-///         CacheChange::Stale => println!("cut off: changes are told later"),
-///         CacheChange::Live => println!("this is all that the server has"),
+///         CacheChange::Created(node) => println!("created {}", node.path()),
+///         CacheChange::Changed { old, new } => println!("{:?} -> {:?}", old.data(), new.data()),
+///         CacheChange::Deleted(node) => println!("deleted {}", node.path()),
+///         CacheChange::Stale => println!("disconnected; the cache may be stale"),
+///         CacheChange::Live => println!("in sync with the server"),
 ///     }
 /// #   if cache.state().is_live() { break; }
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// Below a number that clients add to, and below a typed node or a configuration, it also has ephemeral nodes `receipt-<uuid>`: one of each client that
-/// has changed it.
+/// The root node does not have to exist. Nodes that the client has no permission to read are
+/// omitted, along with their descendants. Data compressed by Java programs is decompressed if the
+/// client has compression enabled (`Client::with_gzip`).
 ///
-/// There need not be a node at the path. Nodes that the client may not read are left out, and so is what is below them. Data that Java programs have
-/// compressed are decompressed if the client does so (`Client::with_gzip`).
+/// Atomic counters, typed nodes and configurations have ephemeral children named `receipt-<uuid>`,
+/// one for each client that has modified them. These commit markers appear in the cache like any
+/// other node.
 ///
-/// # Three caches of Curator in one
+/// # Curator equivalents
 ///
-/// | Curator | here |
-/// |---|---|
-/// | `NodeCache` | [`single_node`](CuratorCacheBuilder::single_node); [`get`](Self::get) with the same path |
-/// | `PathChildrenCache` | [`max_depth(1)`](CuratorCacheBuilder::max_depth); [`children`](Self::children) |
-/// | `TreeCache` | as it comes, or with [`max_depth`](CuratorCacheBuilder::max_depth) |
-/// | `Options.DO_NOT_CLEAR_ON_CLOSE` | a [`snapshot`](Self::snapshot) stays whatever becomes of the cache |
-/// | `Options.COMPRESSED_DATA` | a client that decompresses |
-/// | `CuratorCacheStorage.dataNotCached()` | [`without_data`](CuratorCacheBuilder::without_data) |
-/// | listeners | [`changes`](Self::changes); `initialized` is the first [`CacheChange::Live`] |
+/// This type replaces Curator's three older caches as well as its `CuratorCache`:
 ///
-/// # How it follows the server
+/// * `NodeCache`: use [`single_node`](CuratorCacheBuilder::single_node), and call
+///   [`get`](Self::get) with the same path.
+/// * `PathChildrenCache`: use [`max_depth(1)`](CuratorCacheBuilder::max_depth) and
+///   [`children`](Self::children).
+/// * `TreeCache`: use the defaults, or set [`max_depth`](CuratorCacheBuilder::max_depth).
+/// * `Options.DO_NOT_CLEAR_ON_CLOSE`: take a [`snapshot`](Self::snapshot), which outlives the
+///   cache.
+/// * `Options.COMPRESSED_DATA`: use a client with compression enabled.
+/// * `CuratorCacheStorage.dataNotCached()`: use
+///   [`without_data`](CuratorCacheBuilder::without_data).
+/// * Listeners: use [`changes`](Self::changes). The first [`CacheChange::Live`] corresponds to
+///   `initialized`.
 ///
-/// One persistent recursive watch tells which nodes to read again. Servers before ZooKeeper 3.6 have none: there each node gets one-shot
-/// watches. After a lost connection every node is read again, and what changed meanwhile is told as any other change; a node that was
-/// deleted and created again is told as both.
+/// # Synchronization
 ///
-/// A clone is the same cache. Dropping the last one removes its watches. It is a handle of its client, which ends with the last of them.
+/// The cache sets one persistent recursive watch and rereads the nodes that it reports. Servers
+/// older than ZooKeeper 3.6 lack persistent watches, so the cache falls back to one-shot watches on
+/// each node. After a connection loss it rereads every node and reports the differences as ordinary
+/// changes. A node that was deleted and recreated in the meantime is reported as a deletion and a
+/// creation.
+///
+/// Clones share the same cache, and dropping the last clone removes its watches. The cache holds a
+/// client handle, which keeps the client open.
 #[derive(Clone, Debug)]
-#[must_use = "a cache that is dropped ends"]
+#[must_use = "the cache stops updating when it is dropped"]
 #[doc(alias("NodeCache", "PathChildrenCache", "TreeCache", "CuratorCacheBridge"))]
 pub struct CuratorCache {
     cache: TreeCache,
 }
 
-/// A [`CuratorCache`] being described. From [`CuratorCache::builder`].
+/// A builder for a [`CuratorCache`].
+///
+/// Created by [`CuratorCache::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before start()"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct CuratorCacheBuilder {
     client: Client,
     path: String,
@@ -85,21 +99,21 @@ pub struct CuratorCacheBuilder {
 }
 
 impl CuratorCache {
-    /// Follows a node and everything below it. See [`start`](CuratorCacheBuilder::start) of the builder.
+    /// Starts caching the node at `path` and all its descendants.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// See [`CuratorCacheBuilder::start`].
     ///
     /// # Panics
     ///
-    /// As there.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     #[doc(alias = "build")]
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).start()
     }
 
-    /// With options.
+    /// Returns a builder for a cache rooted at `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> CuratorCacheBuilder {
         CuratorCacheBuilder {
             client: client.clone(),
@@ -109,33 +123,35 @@ impl CuratorCache {
         }
     }
 
-    /// The topmost node.
+    /// Returns the path of the cache's root node.
     pub fn path(&self) -> ZPath<'_> {
         self.cache.watcher().path().as_path()
     }
 
-    /// Whether it is equal to the server, at this moment.
+    /// Returns the current state, which indicates whether the cache is in sync with the server.
     pub fn state(&self) -> CacheState {
         self.cache.watcher().state()
     }
 
-    /// Waits until everything is there: at the start, and after a lost connection.
+    /// Waits until the cache is fully loaded, either initially or after a connection loss.
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::ErrorKind::Request): a server refuses the topmost node. The cache goes on trying, and this can be called again.
-    /// [`Closed`](crate::ErrorKind::Closed).
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request for the root
+    ///   node. The cache keeps retrying, so this method can be called again.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias("initialized", "start"))]
     pub async fn wait_live(&self) -> Result<(), Error> {
         self.cache.watcher().wait_live().await
     }
 
-    /// Waits until the cache has every change that was made before this was called, by whatever client. It asks the server how far the
-    /// cache has to come.
+    /// Waits until the cache reflects every change that any client made before this call.
+    ///
+    /// This queries the server to find out how far the cache has to catch up.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -144,30 +160,32 @@ impl CuratorCache {
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # let cache = zk_recipes::CuratorCache::start(&client, "/config")?;
     /// client.create("/config", "on").await?;
-    /// cache.catch_up().await?;
+    /// cache.sync().await?;
     /// assert_eq!(cache.get("/config").ok_or("missing")?.data(), b"on");
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
-    /// As [`wait_live`](Self::wait_live).
+    /// See [`wait_live`](Self::wait_live).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn sync(&self) -> Result<(), Error> {
         self.cache.sync().await
     }
 
-    /// A node; `None` if there is none.
+    /// Returns the node at `path`, or `None` if it is not in the cache.
     pub fn get<'p>(&self, path: impl IntoPath<'p>) -> Option<CachedNode> {
         let path = path.into_path();
         self.cache.watcher().with_tree(|tree| get(tree, &path))
     }
 
-    /// The children of a node, in the order of their names; none where there is no node. To look at many, take a
-    /// [`snapshot`](Self::snapshot).
+    /// Returns the children of the node at `path`, sorted by name.
+    ///
+    /// The result is empty if the node is not in the cache. To read many nodes, take a
+    /// [`snapshot`](Self::snapshot) instead.
     #[doc(alias = "getCurrentChildren")]
     pub fn children<'p>(&self, path: impl IntoPath<'p>) -> Vec<CachedNode> {
         let path = path.into_path();
@@ -175,8 +193,10 @@ impl CuratorCache {
         watcher.with_tree(|tree| children(tree, &path).collect())
     }
 
-    /// Everything as it is now. This copies nothing, and does not change any more: look at it for as long as you like, also when the
-    /// cache has ended.
+    /// Returns an immutable snapshot of the cache.
+    ///
+    /// Taking a snapshot copies no nodes. It can be kept indefinitely, even after the cache has
+    /// stopped.
     #[doc(alias("stream", "getCurrentData"))]
     pub fn snapshot(&self) -> CacheSnapshot {
         CacheSnapshot {
@@ -184,10 +204,13 @@ impl CuratorCache {
         }
     }
 
-    /// Follows the changes: a stream of one's own that yields what is there first, then [`Live`](CacheChange::Live), and then what changes.
+    /// Returns an independent stream of changes to the cache.
     ///
-    /// A reader that is slower than the changes is told of the last of them for each node, and of no other. Nothing is queued for it: it
-    /// has the memory of the nodes as it was told of them last.
+    /// The stream first yields the existing nodes, then [`Live`](CacheChange::Live), then each
+    /// subsequent change.
+    ///
+    /// If the reader falls behind, changes are coalesced and it sees only the latest one for each
+    /// node. No backlog builds up: the stream retains only the tree as it last reported it.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
         let watcher = self.cache.watcher().clone();
@@ -208,35 +231,41 @@ impl CuratorCache {
 }
 
 impl CuratorCacheBuilder {
-    /// The node at the path, and nothing below it.
+    /// Caches only the root node, without its descendants.
     #[doc(alias("SINGLE_NODE_CACHE", "NodeCache"))]
     pub fn single_node(self) -> Self {
         self.max_depth(0)
     }
 
-    /// So many levels below the path: with 1 the node there and its children.
+    /// Limits the cache to `levels` levels below the root node.
+    ///
+    /// A depth of 1 caches the root node and its children.
     #[doc(alias = "PathChildrenCache")]
     pub fn max_depth(mut self, levels: usize) -> Self {
         self.max_depth = levels;
         self
     }
 
-    /// Keeps the metadata of nodes, and not their data, which are read all the same.
+    /// Caches only node metadata.
+    ///
+    /// Node data is still fetched from the server, but is then discarded.
     #[doc(alias("dataNotCached", "setCacheData"))]
     pub fn without_data(mut self) -> Self {
         self.cache_data = false;
         self
     }
 
-    /// Begins to read and to follow the nodes. Returns at once; [`wait_live`](CuratorCache::wait_live) waits until everything is there.
+    /// Starts the cache and returns immediately.
+    ///
+    /// Use [`wait_live`](CuratorCache::wait_live) to wait for the initial load.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     pub fn start(self) -> Result<CuratorCache, Error> {
         let scope = CacheScope {
             path: validate_path(&self.path)?,
@@ -263,19 +292,21 @@ fn children<'t>(tree: &'t Tree, path: &str) -> impl Iterator<Item = CachedNode> 
     })
 }
 
-/// All nodes of a [`CuratorCache`] at one moment. From [`CuratorCache::snapshot`]. A clone costs nothing.
+/// An immutable point-in-time view of a [`CuratorCache`].
+///
+/// Created by [`CuratorCache::snapshot`]. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct CacheSnapshot {
     tree: Tree,
 }
 
 impl CacheSnapshot {
-    /// A node; `None` if there was none.
+    /// Returns the node at `path`, or `None` if it is not in the snapshot.
     pub fn get<'p>(&self, path: impl IntoPath<'p>) -> Option<CachedNode> {
         get(&self.tree, &path.into_path())
     }
 
-    /// The children of a node, in the order of their names.
+    /// Returns the children of the node at `path`, sorted by name.
     pub fn children<'s, 'p, P: IntoPath<'p>>(
         &'s self,
         path: P,
@@ -283,60 +314,72 @@ impl CacheSnapshot {
         children(&self.tree, &path.into_path())
     }
 
-    /// All nodes, each before those below it.
+    /// Returns an iterator over all nodes, with parents before their descendants.
     pub fn iter(&self) -> impl Iterator<Item = CachedNode> {
         let nodes = self.tree.walk();
         nodes.map(|(prefix, entry)| CachedNode::new(prefix, &entry.record))
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes in the snapshot.
     #[doc(alias = "size")]
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the snapshot contains no nodes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// What a [`CuratorCache`] tells. What has changed at once, as far as its reader knows, is told so: first what was deleted, a node behind
-/// those below it; then what was created or written, in the order in which that happened.
+/// An event reported by a [`CuratorCache`].
+///
+/// When a stream picks up several changes at once, it reports the deletions first, children before
+/// parents. Creations and updates follow in the order in which they happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CacheChange {
-    /// A node is there that was not, or is another one than was there.
+    /// A node was created, or recreated after a deletion.
     #[doc(alias("NODE_CREATED", "NODE_ADDED", "CHILD_ADDED"))]
     Created(CachedNode),
-    /// The data of a node were written.
+    /// A node's data was updated.
     #[doc(alias("NODE_CHANGED", "NODE_UPDATED", "CHILD_UPDATED"))]
     Changed {
-        /// As this reader was told of it last: `stat().version` says how many writes came between.
+        /// The node as this stream last reported it.
+        ///
+        /// Compare `stat().version` of `old` and `new` to count the writes in between.
         old: CachedNode,
-        /// As it is now.
+        /// The current state of the node.
         new: CachedNode,
     },
-    /// A node is gone; this is how it was.
+    /// A node was deleted. Contains its last known state.
     #[doc(alias("NODE_DELETED", "NODE_REMOVED", "CHILD_REMOVED"))]
     Deleted(CachedNode),
-    /// The connection is lost, or changes may have gone by unseen: what was told may be old. What changed is told when it is known.
+    /// The cache may be out of date, because the connection was lost or events were missed.
+    ///
+    /// Missed changes are reported once the cache has caught up.
     #[doc(alias("CONNECTION_SUSPENDED", "CONNECTION_LOST"))]
     Stale,
-    /// All that the server has was told. The first one ends the initial state.
+    /// The stream has caught up with the server.
+    ///
+    /// The first `Live` marks the end of the initial load.
     #[doc(alias("INITIALIZED", "CONNECTION_RECONNECTED"))]
     Live,
 }
 
-/// The changes of a [`CuratorCache`], one after the other. From [`CuratorCache::changes`]. They end with the cache, which its streams do
-/// not keep. If the client was closed, an error that says so is the last item.
+/// A stream of changes to a [`CuratorCache`].
+///
+/// Created by [`CuratorCache::changes`]. The stream does not keep the cache alive, and ends when
+/// the cache stops. If the client was closed, the last item is an error that reports this.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct CacheChanges {
     items: ChangeBuffer,
 }
 
 stream! {
-    /// The next change, or why there are no more; `None` after that.
+    /// Returns the next change, or `None` once the stream has ended.
+    ///
+    /// An error is always the last item.
     CacheChanges, Result<CacheChange, Error>
 }
 
@@ -361,7 +404,7 @@ impl ChangeBuffer {
     }
 }
 
-/// What the reader of a stream was told.
+/// The cache state already reported by a stream.
 #[derive(Debug)]
 struct Subscriber {
     watcher: TreeCacheWatcher,

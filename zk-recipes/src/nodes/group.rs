@@ -1,4 +1,6 @@
-//! `Group` and `GroupMember`: who is there. Each member is an ephemeral node `<path>/<id>`, as in Curator.
+//! Group membership: [`Group`] and [`GroupMember`].
+//!
+//! As in Curator, each member is an ephemeral node at `<path>/<id>`.
 
 use bytes::Bytes;
 use zk_client::{Client, IntoData, IntoPath, NodeData, SessionId, ZPath, ZPathBuf};
@@ -10,7 +12,9 @@ use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::kit::stream::{Unfold, stream};
 
-/// The members of a group, seen by somebody who need not be one: the live workers of a service, for example.
+/// A read-only view of a group's members, such as the live workers of a service.
+///
+/// The caller does not have to be a member of the group.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -30,22 +34,22 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Nothing is kept here: each question asks the server.
+/// Clones refer to the same group. Nothing is cached, so every query goes to the server.
 #[derive(Clone, Debug)]
 pub struct Group {
     client: Client,
     path: ZPathBuf,
 }
 
-/// A member of a [`Group`], as a server has it.
+/// A member of a [`Group`], as read from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its name, which no other member has.
+    /// The member's id, which is unique within the group.
     pub id: String,
-    /// What it tells the others.
+    /// The data that the member has published.
     pub data: Bytes,
-    /// The session with which it ends.
+    /// The session that owns the member's ephemeral node.
     pub session: SessionId,
 }
 
@@ -53,7 +57,7 @@ impl Member {
     fn new(id: &str, node: &NodeData) -> Self {
         Self {
             id: id.to_owned(),
-            // Without the buffer that it was received in.
+            // Copy the data to avoid pinning the receive buffer.
             data: Bytes::copy_from_slice(&node.data),
             session: node.stat.ephemeral_owner,
         }
@@ -61,11 +65,11 @@ impl Member {
 }
 
 impl Group {
-    /// The group at this path. Nothing is sent.
+    /// Creates a view of the group at `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
             client: client.clone(),
@@ -73,20 +77,23 @@ impl Group {
         })
     }
 
-    /// The path below which the members have their nodes.
+    /// Returns the parent path of the member nodes.
     pub fn path(&self) -> ZPath<'_> {
         self.path.as_path()
     }
 
-    /// Who is there now, by id. A member whose process was killed is there until its session timeout is over.
+    /// Returns the current members, sorted by id.
+    ///
+    /// A member whose process was killed remains listed until its session expires.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getCurrentMembers")]
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
@@ -97,8 +104,11 @@ impl Group {
             .collect())
     }
 
-    /// Follows the group: a stream of one's own that yields all who are there first, and then who joins and leaves, through lost
-    /// connections and sessions. Changes that follow each other quickly are told as one; a member that is restarted does not leave.
+    /// Returns an independent stream of membership changes.
+    ///
+    /// The first item lists all current members. The stream survives connection loss and session
+    /// expiry. Changes in quick succession are coalesced, and a member that is restarted is not
+    /// reported as having left.
     pub fn changes(&self) -> GroupChanges {
         let cache = ChildrenCache::new(with_unlimited_retry(&self.client), self.path.clone());
         GroupChanges {
@@ -107,17 +117,19 @@ impl Group {
     }
 }
 
-/// What is different in a group since the last time, and who is there now. The first one tells of all as joined.
+/// A membership update: the changes since the previous update, and the full member list.
+///
+/// The first update of a stream reports all members as joined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupChange {
-    /// Who was not there before.
+    /// The members that have joined.
     pub joined: Vec<Member>,
-    /// Who is not there any more, as it was last.
+    /// The members that have left, with their last known state.
     pub left: Vec<Member>,
-    /// Who has other data, or another session, as it is now.
+    /// The members whose data or session has changed, with their current state.
     pub changed: Vec<Member>,
-    /// All who are there, by id.
+    /// All current members, sorted by id.
     pub members: Vec<Member>,
 }
 
@@ -144,15 +156,19 @@ impl GroupChange {
     }
 }
 
-/// The changes of a [`Group`], one after the other. From [`Group::changes`]. An error is the last item.
+/// A stream of membership changes in a [`Group`].
+///
+/// Created by [`Group::changes`]. The stream ends after an error.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct GroupChanges {
     items: Unfold<Option<ChildrenCache>, Result<GroupChange, Error>>,
 }
 
 stream! {
-    /// The next change, or why there are no more; `None` after that.
+    /// Returns the next change, or `None` once the stream has ended.
+    ///
+    /// An error is always the last item.
     GroupChanges, Result<GroupChange, Error>
 }
 
@@ -166,7 +182,9 @@ async fn next_change(
     })
 }
 
-/// Membership in a [`Group`]: others see this process for as long as it lives. It uses the same nodes as Curator's `GroupMember`.
+/// A membership in a [`Group`], visible to other clients for as long as this process keeps it.
+///
+/// The node layout is compatible with Curator's `GroupMember`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -178,34 +196,39 @@ async fn next_change(
 /// let ada = GroupMember::join(&client, "/workers", "ada", client.default_data())?;
 /// ada.wait_created().await?;
 /// for member in ada.group().members().await? {
-///     println!("{} is there", member.id);
+///     println!("member: {}", member.id);
 /// }
 /// ada.leave().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// Its node is kept as a [`PersistentNode`](crate::PersistentNode) is: others see no gap when the connection is lost or the process is
-/// restarted, and of two live clients with one id the later one is the member.
+/// The member's node is maintained like a [`PersistentNode`](crate::PersistentNode), so other
+/// clients see no gap when the connection is lost or the process restarts. If two live clients join
+/// with the same id, the later one becomes the member.
 ///
-/// Dropping this leaves the group in the background. It is a handle of its client, which ends with the last of them.
+/// Dropping this value leaves the group in the background. It holds a client handle, which keeps
+/// the client open.
 #[derive(Debug)]
-#[must_use = "a member that is dropped leaves at once"]
+#[must_use = "the member leaves the group when it is dropped"]
 pub struct GroupMember {
     group: Group,
     node: ManagedNode,
 }
 
 impl GroupMember {
-    /// Joins the group, with data for the others, and stays in it from now on. Returns at once; [`wait_created`](Self::wait_created) waits until
-    /// others can see it.
+    /// Joins the group at `path` as `id`, publishing `data` to other clients.
+    ///
+    /// This returns immediately and maintains the membership in the background. Use
+    /// [`wait_created`](Self::wait_created) to wait until the member is visible.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path or the id is malformed. [`BadName`](crate::ErrorKind::BadName): the id has a slash.
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path or the id is malformed.
+    /// * [`BadName`](crate::ErrorKind::BadName) if the id contains a slash.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     #[doc(alias = "start")]
     pub fn join<'p>(
         client: &Client,
@@ -219,63 +242,66 @@ impl GroupMember {
         Ok(Self { group, node })
     }
 
-    /// The group, with its other members.
+    /// Returns the group that this member belongs to.
     pub fn group(&self) -> &Group {
         &self.group
     }
 
-    /// The name of this member.
+    /// Returns this member's id.
     pub fn id(&self) -> &str {
         self.node.path().name().unwrap_or_default()
     }
 
-    /// Whether others can see it.
+    /// Returns the current state of this member's node.
     pub fn state(&self) -> NodeState {
         self.node.watcher().state()
     }
 
-    /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// Returns a stream of state changes for this member's node.
+    ///
+    /// See [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
 
-    /// Waits until others can see it.
+    /// Waits until this member is visible to other clients.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// See [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn wait_created(&self) -> Result<(), Error> {
         self.node.wait_created().await
     }
 
-    /// Tells the others something else, and waits until they can see it.
+    /// Replaces this member's data and waits for the write to complete.
     ///
     /// # Errors
     ///
-    /// As [`wait_created`](Self::wait_created).
+    /// See [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
-    /// The data are still written. A failure becomes a
-    /// [background error](zk_client::Client::background_errors).
+    /// If the future is dropped, the write continues in the background. A failure is then reported
+    /// as a [background error](zk_client::Client::background_errors).
     #[doc(alias = "setThisData")]
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.node.set_data(data.into_data()).await
     }
 
-    /// Leaves the group, and waits until that is done.
+    /// Leaves the group and waits until the member's node is gone.
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::ErrorKind::Request): a server refuses to delete the node, which then goes with its session.
+    /// Returns [`Request`](crate::ErrorKind::Request) if the server rejects the delete. The node
+    /// then remains until the session ends.
     ///
     /// # Cancellation
     ///
-    /// Safe: it leaves in the background.
+    /// Cancel safe. If the future is dropped, the member leaves in the background.
     #[doc(alias = "close")]
     pub async fn leave(self) -> Result<(), Error> {
         self.node.close().await

@@ -1,4 +1,4 @@
-//! Nodes that a process keeps for others to see, and nodes that it follows.
+//! Recipes that maintain, watch and cache nodes.
 
 mod curator_cache;
 mod group;

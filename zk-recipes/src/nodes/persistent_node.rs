@@ -1,4 +1,4 @@
-//! `PersistentNode`: a node that is there for as long as a process wants it.
+//! A node that is recreated whenever it disappears, [`PersistentNode`].
 
 use zk_client::{Client, IntoData, IntoPath, ZPath, ZPathBuf};
 
@@ -7,8 +7,9 @@ use crate::kit::children::child_path;
 use crate::kit::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
 use crate::kit::stream::{Unfold, stream};
 
-/// A node that is there for as long as this process wants it, such as the entry of a service in a list of live ones. It is made again
-/// after a lost session, and when somebody deletes it.
+/// A node that is automatically recreated after session expiry or deletion.
+///
+/// A typical use is a service's entry in a list of live instances.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -29,33 +30,38 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// Others see it without a break: a lost connection changes nothing, and the node of an earlier session, or of the process before
-/// this one, is replaced in one transaction. Of two live clients with one path, the one that started later has the node; the other
-/// has it again when that one is gone.
+/// Other clients see no gap. A connection loss does not affect the node, and a node left by an
+/// earlier session or a previous process is replaced in a single transaction. If two live clients
+/// use the same path, the one that started later owns the node. The other takes it back once the
+/// later one is gone.
 ///
-/// What others write into the node stays until it has to be made again. Missing parents are made as containers. The path must be
-/// this node's own: for several nodes of one kind, put a name that nobody else has at its end.
+/// Data written by other clients is kept until the node has to be recreated. Missing parents are
+/// created as container nodes. Each instance needs a unique path; to register several similar
+/// nodes, end each path with a unique name.
 ///
 /// # Replaced nodes
 ///
 /// Writes and deletes apply only to the node that this instance last saw. When another instance of
-/// this crate replaces an ephemeral node, it gives the new node a different version, so a request
-/// of the previous owner that is still in flight fails. Curator's layout has no room for a stronger
-/// fence: such a request can still hit a node with the same version that Curator or an operator
-/// has created, or that has been replaced or written again. The same holds for a
+/// this crate replaces an ephemeral node, it gives the new node a different version, so any
+/// in-flight request from the previous owner fails. Curator's layout does not allow a stronger
+/// fence: such a request can still hit a node with the same version that Curator or an operator has
+/// created, or that has been replaced or written again. The same applies to a
 /// [`GroupMember`](crate::GroupMember), a TTL node and a service registration.
 ///
-/// Dropping this deletes the node in the background. It is a handle of its client, which ends with the last of them.
+/// Dropping this value deletes the node in the background. It holds a client handle, which keeps
+/// the client open.
 #[derive(Debug)]
-#[must_use = "a node that nobody keeps is deleted at once"]
+#[must_use = "the node is deleted when this value is dropped"]
 #[doc(alias = "PersistentEphemeralNode")]
 pub struct PersistentNode {
     node: ManagedNode,
 }
 
-/// A [`PersistentNode`] being described. From [`PersistentNode::builder`].
+/// A builder for a [`PersistentNode`].
+///
+/// Created by [`PersistentNode::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is kept before start()"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct PersistentNodeBuilder {
     client: Client,
     path: String,
@@ -64,15 +70,18 @@ pub struct PersistentNodeBuilder {
 }
 
 impl PersistentNode {
-    /// Keeps an ephemeral node with these data from now on. Returns at once; [`wait_created`](Self::wait_created) waits for the node.
+    /// Starts maintaining an ephemeral node at `path` with the given data.
+    ///
+    /// This returns immediately. Use [`wait_created`](Self::wait_created) to wait until the node
+    /// exists.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     pub fn start<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -81,7 +90,7 @@ impl PersistentNode {
         Self::builder(client, path).data(data).start()
     }
 
-    /// With options.
+    /// Returns a builder for a node at `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> PersistentNodeBuilder {
         PersistentNodeBuilder {
             client: client.clone(),
@@ -91,95 +100,104 @@ impl PersistentNode {
         }
     }
 
-    /// The node's path.
+    /// Returns the node's path.
     #[doc(alias = "getActualPath")]
     pub fn path(&self) -> ZPath<'_> {
         self.node.path().as_path()
     }
 
-    /// Whether the node is there.
+    /// Returns the node's current state.
     pub fn state(&self) -> NodeState {
         self.node.watcher().state()
     }
 
-    /// Follows the state: a stream of one's own, which yields the present one first. A node that was made again is another state, so
-    /// that no loss goes by unseen.
+    /// Returns an independent stream of state changes, starting with the current state.
+    ///
+    /// A recreated node counts as a new state, so the reader notices every loss of the node.
     #[doc(alias("PersistentNodeListener", "nodeCreated"))]
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
 
-    /// Waits until the node is there.
+    /// Waits until the node exists.
     ///
     /// # Errors
     ///
-    /// The node is tried again all the same, except in the last case.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the create.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a node of a different kind exists at
+    ///   the path.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
-    /// * [`Request`](ErrorKind::Request): a server refuses it.
-    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): a node of another kind has its path.
-    /// * [`Closed`](ErrorKind::Closed).
+    /// Except after `Closed`, the create is still retried in the background.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "waitForInitialCreate")]
     pub async fn wait_created(&self) -> Result<(), Error> {
         self.node.wait_created().await
     }
 
-    /// Writes other data into the node, in place, and waits until they are there. A node that is made again has them, too; after an
-    /// error it has those that it had before.
+    /// Updates the node's data in place and waits for the write to complete.
+    ///
+    /// The new data is also used whenever the node is recreated. If this method fails, the previous
+    /// data is used instead.
     ///
     /// # Errors
     ///
-    /// As [`wait_created`](Self::wait_created).
+    /// See [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
-    /// The data are still written. A failure becomes a
-    /// [background error](Client::background_errors).
+    /// If the future is dropped, the write continues in the background. A failure is then reported
+    /// as a [background error](Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.node.set_data(data.into_data()).await
     }
 
-    /// Deletes the node, and waits until it is gone, or its session is.
+    /// Deletes the node and waits until it is gone or its session has ended.
     ///
     /// # Errors
     ///
-    /// [`Request`](ErrorKind::Request): a server refuses that. An ephemeral node goes with its session.
+    /// Returns [`Request`](ErrorKind::Request) if the server rejects the delete. An ephemeral node
+    /// then remains until the session ends.
     ///
     /// # Cancellation
     ///
-    /// Safe: the node is deleted in the background. A failure becomes a
-    /// [background error](Client::background_errors).
+    /// Cancel safe. If the future is dropped, the node is deleted in the background, and a failure
+    /// is reported as a [background error](Client::background_errors).
     pub async fn close(self) -> Result<(), Error> {
         self.node.close().await
     }
 }
 
 impl PersistentNodeBuilder {
-    /// The data. Without them the node has those of [`Client::default_data`], which are the address of this host.
+    /// Sets the node's data.
+    ///
+    /// Defaults to [`Client::default_data`], which is the address of this host.
     pub fn data(mut self, data: impl IntoData) -> Self {
         self.data = Some(data.into_data());
         self
     }
 
-    /// A node that outlives the session: it is there until it is [closed](PersistentNode::close) or dropped, or for good if this
-    /// process ends without that.
+    /// Makes the node persistent instead of ephemeral, so that it outlives the session.
+    ///
+    /// The node is deleted when the [`PersistentNode`] is [closed](PersistentNode::close) or
+    /// dropped. If the process exits without doing either, the node remains indefinitely.
     pub fn persistent(mut self) -> Self {
         self.kind = NodeKind::Persistent;
         self
     }
 
-    /// Keeps the node from now on.
+    /// Starts maintaining the node and returns immediately.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::start`].
+    /// See [`PersistentNode::start`].
     ///
     /// # Panics
     ///
-    /// As [`PersistentNode::start`].
+    /// Panics if called outside a tokio runtime with the timer enabled.
     pub fn start(self) -> Result<PersistentNode, Error> {
         let path = validate_path(&self.path)?;
         let data = self.data.unwrap_or_else(|| self.client.default_data());
@@ -189,12 +207,11 @@ impl PersistentNodeBuilder {
     }
 }
 
-/// A path that a node can have.
 pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
 }
 
-/// The path of a node that users name, below another one.
+/// Joins `parent` and a user-supplied name, which must be a single valid path segment.
 pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
     if name.contains('/') {
         let kind = ErrorKind::BadName(name.to_owned());
@@ -203,16 +220,18 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
     validate_path(&child_path(parent, name))
 }
 
-/// The states of a node that is kept: the present one, then each that follows, up to [`Closed`](NodeState::Closed). States that are
-/// over before the next one is asked for are left out.
+/// A stream of the states of a maintained node.
+///
+/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). States
+/// that are superseded before the next poll are skipped.
 #[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
+#[must_use = "streams do nothing unless polled"]
 pub struct NodeStateChanges {
     items: Unfold<(ManagedNodeWatcher, Option<NodeState>), NodeState>,
 }
 
 stream! {
-    /// The next state; `None` after the last.
+    /// Returns the next state, or `None` once the stream has ended.
     NodeStateChanges, NodeState
 }
 

@@ -1,4 +1,4 @@
-//! `PersistentTtlNode`: a node that outlives the session of its process, but not the process.
+//! A TTL node that is kept alive while its process runs, [`PersistentTtlNode`].
 
 use std::time::Duration;
 
@@ -8,8 +8,10 @@ use super::persistent_node::{NodeStateChanges, validate_path};
 use crate::error::Error;
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 
-/// A node that stays when the session is lost, and that a server deletes some time after its process has ended. Unlike an ephemeral
-/// one it can have children.
+/// A node that survives session expiry and is deleted by the server some time after its process
+/// exits.
+///
+/// Unlike an ephemeral node, it can have children.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -25,28 +27,33 @@ use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 /// # Ok(()) }
 /// ```
 ///
-/// Twice in each time to live it writes into a child `touch`, which keeps the node; Curator does the same. One time to live after the
-/// last write the server deletes that child, and then the node. It looks for such nodes once a minute, unless it is told otherwise.
-/// Other children keep the node for as long as they are there.
+/// As in Curator, the node is kept alive by writing to a child named `touch` twice per TTL. One TTL
+/// after the last write, the server deletes that child and then the node. By default the server
+/// checks for expired nodes once a minute. The node is not deleted while it has other children.
 ///
-/// Servers take such nodes only if `extendedTypesEnabled` is set. Otherwise [`wait_created`](Self::wait_created) says that they refuse it.
+/// TTL nodes require `extendedTypesEnabled` on the server. Without it, the server rejects the node
+/// and [`wait_created`](Self::wait_created) returns an error.
 #[derive(Debug)]
-#[must_use = "a node that nobody keeps is deleted some time later"]
+#[must_use = "the node expires after this value is dropped"]
 pub struct PersistentTtlNode {
     node: ManagedNode,
 }
 
 impl PersistentTtlNode {
-    /// Keeps a node with this time to live from now on. Returns at once; [`wait_created`](Self::wait_created) waits for the node.
+    /// Starts maintaining a node at `path` with the given data and TTL.
+    ///
+    /// This returns immediately. Use [`wait_created`](Self::wait_created) to wait until the node
+    /// exists.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed. A time to live that servers do not know (they know 1 ms to
-    /// 2^40 - 1 ms) is an error of [`wait_created`](Self::wait_created).
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed. A TTL outside the
+    /// supported range of 1 ms to 2^40 - 1 ms is reported later, by
+    /// [`wait_created`](Self::wait_created).
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the timer enabled.
     pub fn start<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -59,45 +66,47 @@ impl PersistentTtlNode {
         })
     }
 
-    /// The node's path.
+    /// Returns the node's path.
     pub fn path(&self) -> ZPath<'_> {
         self.node.path().as_path()
     }
 
-    /// Whether the node is there.
+    /// Returns the node's current state.
     pub fn state(&self) -> NodeState {
         self.node.watcher().state()
     }
 
-    /// Follows the state, as [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// Returns a stream of the node's state changes.
+    ///
+    /// See [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
 
-    /// Waits until the node is there.
+    /// Waits until the node exists.
     ///
     /// # Errors
     ///
-    /// As [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// See [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "waitForInitialCreate")]
     pub async fn wait_created(&self) -> Result<(), Error> {
         self.node.wait_created().await
     }
 
-    /// Writes other data into the node, in place, and waits until they are there.
+    /// Updates the node's data in place and waits for the write to complete.
     ///
     /// # Errors
     ///
-    /// As [`wait_created`](Self::wait_created).
+    /// See [`wait_created`](Self::wait_created).
     ///
     /// # Cancellation
     ///
-    /// The data are still written. A failure becomes a
-    /// [background error](zk_client::Client::background_errors).
+    /// If the future is dropped, the write continues in the background. A failure is then reported
+    /// as a [background error](zk_client::Client::background_errors).
     pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
         self.node.set_data(data.into_data()).await
     }

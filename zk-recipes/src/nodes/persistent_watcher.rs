@@ -1,4 +1,4 @@
-//! `PersistentWatcher`: what happens at a path, or below it, through lost connections and sessions.
+//! A watch that survives connection loss and session expiry, [`PersistentWatcher`].
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,12 +11,13 @@ use crate::error::Error;
 use crate::kit::client_views::with_unlimited_retry;
 use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
 
-/// Tells of each change of a node, or of all nodes below a path, for as long as it lives: a stream of events. The watch is set again on
-/// each connection and in each session.
+/// A stream of watch events for a node or subtree that survives connection loss and session expiry.
 ///
-/// Where changes may have gone by unseen, the stream has a [`Gap`](zk_client::EventKind::Gap): after a lost connection, in a new
-/// session, and where more events came than wait for their reader. Whoever reads the nodes at the start and after each gap misses no
-/// last state.
+/// The watch is registered again on every new connection and session.
+///
+/// The stream yields a [`Gap`](zk_client::EventKind::Gap) whenever events may have been missed:
+/// after a connection loss, in a new session, or when the event buffer overflows. To never miss the
+/// latest state, read the watched nodes once at the start and again after each gap.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -27,13 +28,13 @@ use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchSco
 /// use zk_recipes::PersistentWatcher;
 ///
 /// let mut changes = PersistentWatcher::builder(&client, "/config").recursive().start().await?;
-/// // Read everything now: what changes from here on is told.
+/// // Read the initial state here. All later changes are reported.
 /// client.create("/config", "").await?;
-/// client.create("/config/colour", "blue").await?;
+/// client.create("/config/color", "blue").await?;
 /// # server.expire_session(client.session_id());
 /// while let Some(event) = changes.next().await.transpose()? {
 ///     match event.kind {
-///         EventKind::Gap => println!("read everything again"),
+///         EventKind::Gap => println!("events may have been missed; reload the state"),
 ///         kind => println!("{kind:?} {}", event.path),
 ///     }
 /// #   if event.kind == EventKind::Gap { break; }
@@ -41,21 +42,25 @@ use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchSco
 /// # Ok(()) }
 /// ```
 ///
-/// There need not be a node at the path; it may be deleted and made again. Nodes that the client may not read are not told of. An
-/// error is the last item: the client was closed, or a server does not take the watch. There is never an
-/// [`Closed`](zk_client::EventKind::Closed).
+/// The watched node does not have to exist, and may be deleted and recreated. No events are
+/// reported for nodes that the client has no permission to read. If the client is closed or the
+/// server rejects the watch, the stream yields an error and ends. It never yields a
+/// [`Closed`](zk_client::EventKind::Closed) event.
 ///
-/// Several watchers of one client may have the same path. Dropping one removes its watch, and leaves the others theirs. A watcher that
-/// nobody reads holds nothing up, and keeps a limited number of events.
+/// A client can have several watchers on the same path. Dropping one removes its watch without
+/// affecting the others. A watcher that is not polled buffers a bounded number of events and does
+/// not block the client.
 #[derive(Debug)]
-#[must_use = "a watcher that is dropped removes its watch"]
+#[must_use = "the watch is removed when the watcher is dropped"]
 pub struct PersistentWatcher {
     watch: ManagedWatch,
 }
 
-/// A [`PersistentWatcher`] being described. From [`PersistentWatcher::builder`].
+/// A builder for a [`PersistentWatcher`].
+///
+/// Created by [`PersistentWatcher::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is watched before start()"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct PersistentWatcherBuilder {
     client: Client,
     path: String,
@@ -64,20 +69,20 @@ pub struct PersistentWatcherBuilder {
 }
 
 impl PersistentWatcher {
-    /// Watches a node and the list of its children. See [`start`](PersistentWatcherBuilder::start) of the builder.
+    /// Starts watching the node at `path` and its list of children.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// See [`PersistentWatcherBuilder::start`].
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).start().await
     }
 
-    /// With options.
+    /// Returns a builder for a watcher on `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> PersistentWatcherBuilder {
         PersistentWatcherBuilder {
             client: client.clone(),
@@ -87,16 +92,18 @@ impl PersistentWatcher {
         }
     }
 
-    /// The path that is watched.
+    /// Returns the watched path.
     pub fn path(&self) -> ZPath<'_> {
         self.watch.path()
     }
 
-    /// The next event, or why there are no more; `None` after that.
+    /// Returns the next event, or `None` once the stream has ended.
+    ///
+    /// An error is always the last item.
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is taken that is not returned.
+    /// Cancel safe. Dropping the future loses no events.
     pub async fn next(&mut self) -> Option<Result<WatchedEvent, Error>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -113,34 +120,40 @@ impl Stream for PersistentWatcher {
 }
 
 impl PersistentWatcherBuilder {
-    /// Watches everything below the path, too. Then there is an event for each node that is created, deleted or written, and none
-    /// for a list of children.
+    /// Watches all descendants of the path as well.
+    ///
+    /// A recursive watch reports each node that is created, deleted or updated. It does not report
+    /// separate events for changes to a list of children.
     #[doc(alias = "PERSISTENT_RECURSIVE")]
     pub fn recursive(mut self) -> Self {
         self.recursive = true;
         self
     }
 
-    /// How many events wait for a reader: 10,000 if nothing is said, and at least one. Where more come, the reader finds a
-    /// [`Gap`](zk_client::EventKind::Gap) after those.
+    /// Sets the maximum number of unread events to buffer.
+    ///
+    /// The default is 10,000 and the minimum is 1. If the buffer overflows, the stream yields a
+    /// [`Gap`](zk_client::EventKind::Gap) after the buffered events.
     pub fn buffer(mut self, events: usize) -> Self {
         self.buffer = events;
         self
     }
 
-    /// Sets the watch, and waits until a server has taken it: each change from then on is told. Waits for as long as there is no
-    /// connection.
+    /// Registers the watch and waits for the server to confirm it.
+    ///
+    /// Every change after that point is reported. If the client is disconnected, this waits
+    /// indefinitely for a connection.
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
-    /// * [`Request`](crate::ErrorKind::Request): a server refuses the watch. Servers before ZooKeeper 3.6 do, with the
-    ///   [code](Error::code) `UNIMPLEMENTED`.
-    /// * [`Closed`](crate::ErrorKind::Closed).
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the watch. Servers older than
+    ///   ZooKeeper 3.6 reject it with the [error code](Error::code) `UNIMPLEMENTED`.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe: no watch is left behind.
+    /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn start(self) -> Result<PersistentWatcher, Error> {
         let scope = WatchScope {
             path: validate_path(&self.path)?,

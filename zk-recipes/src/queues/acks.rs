@@ -1,4 +1,4 @@
-//! Acknowledgements that nobody waits for, one by one. `flush` of the queue waits for all.
+//! Background acknowledgments, which the queue's `flush` method waits for.
 
 use std::sync::Arc;
 
@@ -8,7 +8,6 @@ use zk_client::Client;
 use super::failures::Failures;
 use crate::error::Error;
 
-/// How many may be on their way.
 const MAX_IN_FLIGHT_ACKS: u32 = 256;
 
 #[derive(Debug)]
@@ -25,11 +24,11 @@ impl Default for BackgroundAcks {
 }
 
 impl BackgroundAcks {
-    /// Begins one, as soon as there is room for it.
+    /// Spawns `ack`, waiting first if [`MAX_IN_FLIGHT_ACKS`] acks are already in flight.
     ///
     /// # Cancellation
     ///
-    /// Safe: `ack` is dropped.
+    /// Cancel safe. `ack` is dropped without being started.
     pub(super) async fn spawn(
         &self,
         client: &Client,
@@ -37,13 +36,12 @@ impl BackgroundAcks {
         ack: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
-        let permit = permit.expect("it is never closed");
+        let permit = permit.expect("the semaphore is never closed");
         let failures = failures.clone();
         let client = client.clone();
         tokio::spawn(async move {
             if let Err(error) = ack.await {
-                let context =
-                    "an item that was acknowledged in the background may be delivered again";
+                let context = "background ack failed; the queue item may be redelivered";
                 client.report_background_error(context, error.clone());
                 failures.record(error);
             }
@@ -51,13 +49,13 @@ impl BackgroundAcks {
         });
     }
 
-    /// Waits for all that have begun.
+    /// Waits for all in-flight acks to complete.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(super) async fn flush(&self) {
         let all = self.permits.acquire_many(MAX_IN_FLIGHT_ACKS).await;
-        drop(all.expect("it is never closed"));
+        drop(all.expect("the semaphore is never closed"));
     }
 }

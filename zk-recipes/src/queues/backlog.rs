@@ -1,32 +1,37 @@
-//! What one consumer knows of a queue, and which items it tries to take next.
+//! A consumer's local view of a queue, and its policy for choosing which items to claim next.
 //!
-//! Pure: names, answers, times and a random number in; places out. Invariants:
+//! This module performs no I/O. The caller supplies node names, claim results, the time and random
+//! numbers.
 //!
-//! * An item is tried by one attempt at a time, and not again while this consumer has it.
-//! * An item that another consumer has is tried again when its claim is gone, and not before.
-//! * Alone, a consumer takes the items in their order. Where others get in its way it begins a little further behind, among items of
-//!   the same rank, so that consumers do not all try the same ones.
+//! Invariants:
+//!
+//! * Each item has at most one claim attempt in flight, and is not retried while this consumer
+//!   holds it.
+//! * An item claimed by another consumer is retried only after that claim is gone.
+//! * Without contention, items are claimed in queue order. Under contention, a consumer starts at a
+//!   random offset among items of equal rank, so that consumers do not all race for the same items.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::names::{ItemKey, Kind};
 
-/// Behind how many items a consumer may begin that others get in the way of.
+/// The upper bound on the random offset into the queue that is used under contention.
 const MAX_SPREAD: usize = 1024;
-/// For how long an item is left to others that this consumer has given back; doubles up to the longest.
+/// How long this consumer leaves an item to other consumers after releasing it. Doubles with each
+/// release, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// For how long to wait at most for the time of a delayed item: the clock that tells it may be set meanwhile.
+/// The longest sleep while waiting for a delayed item, because the wall clock may be adjusted in
+/// the meantime.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One moment, by two clocks.
+/// The current time on both the wall clock and the monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Now {
-    /// Milliseconds since 1970: what the names of delayed items speak of.
+    /// Milliseconds since the Unix epoch, as used in the names of delayed items.
     pub(super) wall_ms: i64,
-    /// By a clock that nobody sets.
     pub(super) monotonic: Duration,
 }
 
@@ -36,7 +41,7 @@ enum Owner {
     OtherConsumer,
 }
 
-/// Items that this consumer has given back.
+/// The retry backoff for an item that this consumer delivered and then released.
 #[derive(Clone, Copy, Debug)]
 struct Backoff {
     attempts: u32,
@@ -46,11 +51,11 @@ struct Backoff {
 #[derive(Debug)]
 pub(super) struct Backlog {
     kind: Kind,
-    /// Items that nobody is known to have.
+    /// Items with no known claim.
     available: BTreeSet<ItemKey>,
     claimed: BTreeMap<ItemKey, Owner>,
     backoffs: BTreeMap<ItemKey, Backoff>,
-    /// Among how many of the first items to begin.
+    /// The number of leading items from which the starting point is chosen at random.
     spread: usize,
 }
 
@@ -65,7 +70,9 @@ impl Backlog {
         }
     }
 
-    /// Takes in all children; returns one that is no item, if there is any.
+    /// Updates the backlog from a full listing of the queue's children.
+    ///
+    /// Returns the name of one child that is not a queue item, if there is any.
     pub(super) fn on_listed(&mut self, names: &[String]) -> Option<String> {
         let mut non_item = None;
         let mut all = BTreeSet::new();
@@ -82,7 +89,6 @@ impl Backlog {
         non_item
     }
 
-    /// A child was made.
     pub(super) fn on_added(&mut self, name: &str) {
         if let Some(key) = self.kind.parse_key(name)
             && !self.claimed.contains_key(&key)
@@ -91,21 +97,18 @@ impl Backlog {
         }
     }
 
-    /// A child was deleted.
     pub(super) fn on_removed(&mut self, name: &str) {
         if let Some(key) = self.kind.parse_key(name) {
             self.remove(&key);
         }
     }
 
-    /// There is no such item any more.
     pub(super) fn remove(&mut self, key: &ItemKey) {
         self.available.remove(key);
         self.claimed.remove(key);
         self.backoffs.remove(key);
     }
 
-    /// Whether this one is left to others for now.
     fn is_backing_off(&self, key: &ItemKey, now: Now) -> bool {
         let backoff = self.backoffs.get(key);
         backoff.is_some_and(|backoff| backoff.until > now.monotonic)
@@ -115,10 +118,12 @@ impl Backlog {
         self.kind != Kind::Delay || key.rank <= now.wall_ms
     }
 
-    /// Up to `count` items to try now. Each is this consumer's until it says what became of it.
+    /// Reserves up to `count` items for claim attempts.
+    ///
+    /// Each item stays reserved until the caller reports what happened to it.
     pub(super) fn reserve(&mut self, count: usize, now: Now, random: usize) -> Vec<ItemKey> {
         let offset = random % self.spread;
-        // Delayed items are in the order of their times: behind the first that is not due there is none that is.
+        // Delayed items are sorted by due time, so stop at the first one that is not due.
         let due = self
             .available
             .iter()
@@ -128,7 +133,8 @@ impl Backlog {
         let Some(first) = ready.first() else {
             return Vec::new();
         };
-        // Nothing urgent is left to others. Delayed items that are due are all the same.
+        // The offset must not skip a higher-priority item. Delayed items that are due all count as
+        // equal.
         let same_rank = ready.iter().take(offset + 1);
         let same_rank =
             same_rank.take_while(|key| self.kind == Kind::Delay || key.rank == first.rank);
@@ -142,12 +148,12 @@ impl Backlog {
         reserved
     }
 
-    /// Another consumer has it.
+    /// Records that another consumer has claimed the item.
     pub(super) fn on_contended(&mut self, key: ItemKey) {
         self.claimed.insert(key, Owner::OtherConsumer);
     }
 
-    /// How an attempt ended for all that [`reserve`](Self::reserve) has named.
+    /// Adapts the spread to the claim results for a batch from [`reserve`](Self::reserve).
     pub(super) fn adjust_spread(&mut self, won: usize, contended: usize) {
         if contended > 0 {
             self.spread = (self.spread * 2).min(MAX_SPREAD);
@@ -156,9 +162,12 @@ impl Backlog {
         }
     }
 
-    /// This consumer has given it back. If it was `was_delivered` out it is left to others for a while: it may be one that cannot be worked on.
+    /// Makes an item that this consumer has released available again.
+    ///
+    /// If the item was delivered, it may be impossible to process, so this consumer backs off and
+    /// leaves it to others for a while.
     pub(super) fn on_released(&mut self, key: ItemKey, was_delivered: bool, now: Now) {
-        // Whoever deleted it meanwhile was told of first.
+        // The item was deleted in the meantime, and that event arrived first.
         if self.claimed.remove(&key).is_none() {
             return;
         }
@@ -176,14 +185,14 @@ impl Backlog {
         self.available.insert(key);
     }
 
-    /// Whether other consumers are known to have items.
+    /// Returns `true` if any item is known to be claimed by another consumer.
     pub(super) fn has_foreign_claims(&self) -> bool {
         self.claimed
             .values()
             .any(|owner| *owner == Owner::OtherConsumer)
     }
 
-    /// Takes in which items have claims now.
+    /// Makes items available again if another consumer's claim on them is missing from `names`.
     pub(super) fn on_claims_listed(&mut self, names: &[String]) {
         let claims: BTreeSet<_> = names.iter().map(String::as_str).collect();
         let (available, claimed) = (&mut self.available, &mut self.claimed);
@@ -196,7 +205,8 @@ impl Backlog {
         });
     }
 
-    /// After which time to look whether an item may be tried that may not be tried now.
+    /// Returns how long to wait before checking for a delayed item that is due or an expired
+    /// backoff.
     pub(super) fn next_available_in(&self, now: Now) -> Option<Duration> {
         let mut delayed = self.available.iter();
         let next_due = match self.kind {
@@ -255,7 +265,7 @@ mod tests {
             backlog.adjust_spread(1, 0);
         }
         assert_eq!(backlog.reserve(1, at(0), 0), []);
-        // An old list or a late event gives it nothing twice.
+        // A stale listing or a late event must not make a reserved item available again.
         backlog.on_added(&name(1));
         backlog.on_listed(&names(1..=3));
         assert_eq!(backlog.reserve(1, at(0), 0), []);
@@ -276,7 +286,7 @@ mod tests {
         assert_eq!(backlog.reserve(2, at(0), 0), []);
         backlog.on_claims_listed(&names([1]));
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(2)]);
-        // Its own claim is not in a list that was read before.
+        // A stale listing that lacks this consumer's own claim must not release that item.
         backlog.on_claims_listed(&[]);
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(1)]);
         assert!(!backlog.has_foreign_claims());
@@ -298,7 +308,7 @@ mod tests {
             now += backoff;
         }
         let key = backlog.reserve(1, at(now), 0).remove(0);
-        // Nobody has seen it.
+        // An item that was never delivered is released without a backoff.
         backlog.on_released(key, false, at(now));
         let key = backlog.reserve(1, at(now), 0).remove(0);
         backlog.on_removed(&name(1));
@@ -306,7 +316,7 @@ mod tests {
         assert_eq!(
             backlog.reserve(1, at(60_000), 0),
             [],
-            "deleted before it was given back"
+            "an item deleted before its release must not become available"
         );
         assert_eq!(backlog.next_available_in(at(now)), None);
     }
@@ -332,7 +342,7 @@ mod tests {
         );
     }
 
-    /// CURATOR-115, CURATOR-116: the clock is set forward, and back.
+    /// CURATOR-115, CURATOR-116: the wall clock jumps forward and then back.
     #[test]
     fn curator_116_clock_change_is_noticed_within_one_second() {
         let mut backlog = Backlog::new(Kind::Delay);
@@ -350,7 +360,7 @@ mod tests {
         );
         let found = backlog.reserve(1, at(hour, 1), 0);
         assert_eq!(key_names(&found), [&*item]);
-        // Given back, it is not due any more.
+        // After the clock jumps back, the released item is no longer due.
         backlog.on_released(found[0].clone(), false, at(5, 2));
         assert_eq!(backlog.reserve(1, at(5, 2), 0), []);
     }
@@ -366,8 +376,8 @@ mod tests {
         assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[18]]);
     }
 
-    /// Consumers that learn of each other from refusals only: each item goes to one of them, none is forgotten, and few attempts are
-    /// in vain.
+    /// Simulates consumers that detect each other only through failed claims. Every item must go to
+    /// exactly one consumer, with few wasted attempts.
     #[test]
     fn many_consumers_claim_each_item_once_with_few_conflicts() {
         const ITEMS: usize = 5_000;
@@ -380,7 +390,7 @@ mod tests {
             let (mut claims, mut done, mut conflicts) = (BTreeSet::new(), 0, 0);
             let mut random = 1_usize;
             while done < ITEMS {
-                // All see the same state, as after one round trip.
+                // All consumers act on the same state, as they would within one round trip.
                 let attempts = consumers.iter_mut().map(|consumer| {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)
@@ -401,7 +411,7 @@ mod tests {
                     conflicts += contended;
                     consumer.adjust_spread(won, contended);
                 }
-                // The work is done, and all are told.
+                // Acknowledge the claimed items and notify every consumer.
                 done += claims.len();
                 for name in std::mem::take(&mut claims) {
                     for consumer in &mut consumers {
@@ -412,7 +422,7 @@ mod tests {
             assert_eq!(done, ITEMS);
             assert!(
                 conflicts < ITEMS / 2,
-                "{conflicts} refusals with {prefetch} ahead"
+                "too many claim conflicts: {conflicts} with a prefetch of {prefetch}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! `QueueBuilder`: the options of a queue.
+//! The builder shared by the queue types, [`QueueBuilder`].
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::commit_marker::CommitMarkers;
 
-/// A kind of queue that a [`QueueBuilder`] can build.
+/// A queue type that [`QueueBuilder`] can build.
 pub(super) trait Queue: Clone + Send + Sync + 'static {
     const KIND: Kind;
 
@@ -23,7 +23,9 @@ pub(super) trait Queue: Clone + Send + Sync + 'static {
     fn shared(&self) -> &Shared;
 }
 
-/// Options of a queue. From `builder` of its type.
+/// A builder for a distributed queue.
+///
+/// Created by the `builder` function of each queue type.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -32,13 +34,16 @@ pub(super) trait Queue: Clone + Send + Sync + 'static {
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use zk_recipes::DistributedQueue;
 ///
-/// // As a Java program has it that calls lockPath("/jobs-locks") and maxItems(1000).
-/// let jobs = DistributedQueue::builder(&client, "/jobs").lock_path("/jobs-locks").max_items(1000).build()?;
+/// // Equivalent to lockPath("/jobs-locks") and maxItems(1000) in Curator.
+/// let jobs = DistributedQueue::builder(&client, "/jobs")
+///     .lock_path("/jobs-locks")
+///     .max_items(1000)
+///     .build()?;
 /// # drop(jobs);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it is built"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct QueueBuilder<Q> {
     client: Client,
     path: String,
@@ -48,7 +53,10 @@ pub struct QueueBuilder<Q> {
     queue: std::marker::PhantomData<fn() -> Q>,
 }
 
-#[expect(private_bounds, reason = "only the queues of this crate can be built")]
+#[expect(
+    private_bounds,
+    reason = "the bound is sealed to this crate's queue types"
+)]
 impl<Q: Queue> QueueBuilder<Q> {
     pub(super) fn new(client: &Client, path: &str) -> Self {
         Self {
@@ -61,39 +69,52 @@ impl<Q: Queue> QueueBuilder<Q> {
         }
     }
 
-    /// Below which path consumers say which item they have; by default the queue's path with `-locks` behind it. All consumers of a queue
-    /// must have the same one, Java programs too, which have none unless they are told: without it they take items that others work on.
+    /// Sets the path under which consumers create their claims on items.
     ///
-    /// Consumers of Java Curator look for items when the queue changes. An item that is given back changes nothing, so it waits for one of this
-    /// crate or for the next change; one that is [put back](super::Delivery::requeue) is found by all.
+    /// Defaults to the queue's path followed by `-locks`. All consumers of a queue must use the
+    /// same lock path. Curator has no default, so set `lockPath` in Java consumers; otherwise they
+    /// take items that other consumers are processing.
+    ///
+    /// Curator's consumers look for items only when the queue changes. Releasing an item does not
+    /// change the queue, so a released item waits for a consumer from this crate or for the next
+    /// change. A [requeued](super::Delivery::requeue) item is noticed by all consumers.
     #[doc(alias = "lockPath")]
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = Some(path.into());
         self
     }
 
-    /// Where items go that are [set aside](super::Delivery::dead_letter), and those that cannot be read; by default the queue's path with
-    /// `-aside` behind it. It is a queue of the same kind, and can be [looked at](super::DistributedQueue::peek_many) and consumed as such. What
-    /// could not be read cannot be read there either: look at the node's bytes.
+    /// Sets the path of the dead-letter queue.
+    ///
+    /// It receives [dead-lettered](super::Delivery::dead_letter) items and items that cannot be
+    /// decoded. Defaults to the queue's path followed by `-aside`.
+    ///
+    /// The dead-letter queue has the same type as this queue and can be
+    /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items
+    /// cannot be decoded there either, so read their node data directly.
     #[doc(alias("dead letter"))]
     pub fn dead_letter_path(mut self, path: impl Into<String>) -> Self {
         self.dead_letter_path = Some(path.into());
         self
     }
 
-    /// How many items there may be: a put waits while there are so many. Producers that put at the same time may each add a put
-    /// that they had room for, as with Java. It costs one more request for each put.
+    /// Limits the number of items in the queue. A put waits while the queue is full.
+    ///
+    /// As in Curator, this is a soft limit: concurrent producers may each see free capacity and
+    /// together exceed it. Setting a limit costs one extra request per put.
     #[doc(alias = "maxItems")]
     pub fn max_items(mut self, items: u32) -> Self {
         self.max_items = Some(items);
         self
     }
 
-    /// The queue. Nothing is sent.
+    /// Builds the queue without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): a path is malformed; [`InvalidArgument`](ErrorKind::InvalidArgument): two of them are the same.
+    /// * [`BadPath`](ErrorKind::BadPath) if a path is malformed.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the queue path, lock path and
+    ///   dead-letter path are not all different.
     pub fn build(self) -> Result<Q, Error> {
         let parse_path = |path: String| {
             let path = ZPathBuf::new(&path).map_err(|error| (path, error));
@@ -105,13 +126,13 @@ impl<Q: Queue> QueueBuilder<Q> {
                 path => format!("{path}{suffix}"),
             }))
         };
-        // First, so that an error names the path that was given.
+        // Validate this path first, so that an error names it rather than a derived path.
         let path = parse_path(self.path.clone())?;
         let lock_path = path_or_sibling(self.lock_path, "-locks")?;
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
-        // An item would be its own claim, or would be set aside for ever.
+        // Otherwise an item would be its own claim, or would be dead-lettered in an endless loop.
         if path == lock_path || path == dead_letter_path || lock_path == dead_letter_path {
-            let message = "items, claims and what is set aside need a path each";
+            let message = "the queue path, lock path and dead-letter path must all be different";
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(message)));
         }
         let client = with_unlimited_retry(&self.client);

@@ -1,7 +1,8 @@
-//! An item that a consumer has: how it gets it, and what becomes of it.
+//! Claiming, acknowledging, moving and releasing queue items.
 //!
-//! A node can hold several items, which are handed out one by one under one claim. Whoever is done with one takes it out of the node, and
-//! with the last one the node goes. [The module page](super) says what must hold.
+//! A node can hold several items, which are delivered individually under one claim. Finishing an
+//! item removes it from the node, and finishing the last one deletes the node. See the [parent
+//! module](super) for the invariants.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,46 +29,48 @@ use crate::kit::hold::HoldWatcher;
 use crate::kit::hold_state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
 
-/// What an error says to whoever has lost an item. Nobody acquires one.
-pub(super) const REDELIVERY_HINT: &str = "the item is delivered again if it is in the queue still";
+/// The error hint for a lost claim. It replaces the default advice to acquire the lock again, which
+/// does not apply to queue items.
+pub(super) const REDELIVERY_HINT: &str = "the item will be redelivered if it is still in the queue";
 
-/// What all claims of one consumer share.
+/// The state shared by all claims of one consumer.
 #[derive(Clone, Debug)]
 pub(super) struct Claimer {
     pub(super) store: Arc<ItemStore>,
     pub(super) connection: ConnectionMonitor,
-    /// Takes claims that nobody needs any more.
+    /// Sends dropped claims to the consumer task, which releases them.
     pub(super) release_tx: mpsc::UnboundedSender<ClaimRelease>,
 }
 
-/// A claim that is to be given back.
+/// A request to release a claim.
 #[derive(Debug)]
 pub(super) struct ClaimRelease {
     pub(super) key: ItemKey,
     nodes: ClaimNodes,
     session: SessionId,
     token: Zxid,
-    /// Whether the user has seen the item.
+    /// Whether the item was delivered to the application.
     pub(super) was_delivered: bool,
 }
 
-/// How an attempt to get an item ended.
+/// The result of an attempt to claim or take an item node.
 #[derive(Debug)]
 pub(super) enum ClaimResult {
-    /// One for each item in the node.
+    /// The attempt succeeded. Contains one delivery per item in the node.
     Claimed(Vec<Delivery>),
-    /// Another consumer has it.
+    /// Another consumer has claimed the item.
     Contended(ItemKey),
-    /// It was left in the queue because no caller is waiting for it.
+    /// The item was left in the queue because no caller is waiting for it.
     NoWaiter(ItemKey),
-    /// It is not there any more.
+    /// The item no longer exists.
     Gone(ItemKey),
-    /// It is nothing to work on for this consumer, and this is why: for each item in the node.
+    /// The node cannot be delivered by this consumer. Contains the errors to report instead of its
+    /// items.
     Invalid(ItemKey, Vec<Error>),
 }
 
 impl Claimer {
-    /// Claims an item, and reads it.
+    /// Claims an item in `session` and reads it.
     pub(super) async fn claim(
         self,
         key: ItemKey,
@@ -80,7 +83,7 @@ impl Claimer {
         let mut stale_tokens = None;
         let (token, mut read) = loop {
             connection.mark_seen();
-            // Sent in this order: one round trip for both.
+            // Pipeline the create and the read, in that order, so that both take one round trip.
             let create = nodes.create(&client, stale_tokens.as_deref());
             let (created, read) = tokio::join!(biased; create, client.get_data(&item_path).send());
             match created {
@@ -119,7 +122,8 @@ impl Claimer {
             was_delivered: AtomicBool::new(false),
             node: Mutex::default(),
         };
-        // Repeated after a lost connection, the read may be older than the claim: whoever had the item then may be done with it.
+        // If the connection was lost, retries may have ordered the read before the claim, and the
+        // previous holder may have finished the item in between. Read it again.
         if !connection.has_stayed_connected(session) {
             read = client.get_data(&item_path).send().await;
         }
@@ -128,13 +132,15 @@ impl Claimer {
             Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(claim.key.clone())),
             Err(error) => return on_read_error(claim.key.clone(), &item_path, error),
         };
-        // Without the buffer that it was received in.
+        // Copy the data to avoid pinning the receive buffer.
         claim
             .into_deliveries(Bytes::copy_from_slice(&node.data), &node.stat)
             .await
     }
 
-    /// Takes an item out of the queue before it is worked on. Nobody has it if this process ends.
+    /// Deletes an item from the queue before delivering it, for at-most-once consumers.
+    ///
+    /// The item is lost if this process exits before processing it.
     pub(super) async fn take(
         self,
         key: ItemKey,
@@ -160,7 +166,7 @@ impl Claimer {
                         let kind = ErrorKind::TakeOutcomeUnknown { data };
                         Error::new(item_path.as_str(), kind)
                     }),
-                    // Whatever it is, nobody could work on it.
+                    // The data is malformed, so there are no individual items to report.
                     Err(_) => return Ok(ClaimResult::Invalid(key, vec![error])),
                 };
                 return Ok(ClaimResult::Invalid(key, errors.collect()));
@@ -180,17 +186,18 @@ impl Claimer {
         claim.into_deliveries(data, &node.stat).await
     }
 
-    /// Deletes a claim, and no other that is there instead by now.
+    /// Deletes a claim, without touching any later claim that has replaced it.
     pub(super) async fn release(&self, release: &ClaimRelease) {
         let client = self.store.client.with_session(release.session);
         let Err(failed) = release.nodes.release(&client, release.token).await else {
             return;
         };
         match failed.into() {
-            // It goes with the session, or is gone.
+            // The claim is ephemeral, so it disappears with the session.
             AttemptError::SessionEnded | AttemptError::Closed => {}
             cause => {
-                let context = "a claim stays until the session ends, and nobody gets its item";
+                let context =
+                    "failed to release a queue claim; its item is blocked until the session ends";
                 let error = Error::from_attempt(&release.nodes.claim, cause);
                 self.store.client.report_background_error(context, error);
             }
@@ -198,7 +205,10 @@ impl Claimer {
     }
 }
 
-/// An item may have an access list of its own, which keeps this consumer from it and not from others.
+/// Handles a failure to read an item.
+///
+/// `NoAuth` affects only this item, whose ACL may exclude this consumer but admit others, so it
+/// does not stop the consumer.
 fn on_read_error(
     key: ItemKey,
     item_path: &str,
@@ -213,15 +223,16 @@ fn on_read_error(
     Err(error.into())
 }
 
-/// What came of taking an item without a claim.
+/// The result of deleting an item without claiming it.
 pub(super) enum TakeResult {
     Taken,
     Gone,
-    /// The session ended before the answer came.
+    /// The session ended before the reply arrived, so the outcome is unknown.
     InDoubt(Error),
 }
 
-/// Deletes an item, so that it belongs to whoever succeeds.
+/// Takes an item by deleting it. If several consumers race, the one whose delete succeeds gets the
+/// item.
 pub(super) async fn take_item(
     store: &ItemStore,
     item_path: &str,
@@ -248,7 +259,7 @@ pub(super) async fn take_item(
         if !error.is_no_node() {
             return Err(error.into());
         }
-        // The item's, or that of the receipts.
+        // `NoNode` can refer to either the item or the parent of the commit markers.
         if store.client.exists(item_path).send().await?.is_none() {
             return Ok(TakeResult::Gone);
         }
@@ -256,40 +267,40 @@ pub(super) async fn take_item(
     }
 }
 
-/// A node that this consumer has.
+/// An item node that this consumer has claimed or taken.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) claimer: Claimer,
     pub(super) key: ItemKey,
-    /// They exist only if the claim [is kept](Self::is_at_least_once).
+    /// The claim's nodes, which exist only in [at-least-once](Self::is_at_least_once) mode.
     nodes: ClaimNodes,
-    /// That of no session: the node was deleted before it was handed out.
+    /// The session that owns the claim. Zero in at-most-once mode, where the item node is deleted
+    /// before delivery.
     session: SessionId,
-    /// When its node was created.
+    /// The czxid of the claim node, or of the item node in at-most-once mode.
     token: Zxid,
-    /// `GuardInner` until the node is gone, or given back.
+    /// `Held` until the item node is deleted or the claim is released.
     state: watch::Sender<HoldState>,
-    /// Whether the user has seen an item of it.
+    /// Whether any item in the node was delivered to the application.
     pub(super) was_delivered: AtomicBool,
     node: Mutex<ItemNode>,
-    /// `None` unless the claim is kept.
+    /// `None` in at-most-once mode.
     _heartbeat: Option<QuorumHeartbeat>,
 }
 
-/// What is in the node still.
+/// The expected state of a claimed item node.
 #[derive(Debug, Default)]
 struct ItemNode {
-    /// When it was made.
     czxid: Zxid,
     version: i32,
-    /// The version of the claim's token, which counts the items that are finished.
+    /// The version of the claim's token node, which equals the number of finished items.
     token_version: i32,
-    /// By their numbers.
+    /// The unfinished items, each with its original index in the node.
     items: Vec<(usize, Bytes)>,
 }
 
 impl Claim {
-    /// Makes deliveries of what was read.
+    /// Decodes the node's data into deliveries, or dead-letters the node if it is malformed.
     async fn into_deliveries(self, data: Bytes, stat: &Stat) -> Result<ClaimResult, AttemptError> {
         let items: Vec<_> = match self.claimer.store.decode(data.clone()) {
             Ok(items) => items.into_iter().enumerate().collect(),
@@ -306,11 +317,11 @@ impl Claim {
                 let path = self.claimer.store.path.as_str();
                 let error = match moved {
                     Ok(()) => Error::new(path, ErrorKind::InvalidItem { node, reason }),
-                    // It is there still, or another consumer was faster.
+                    // The node is still in the queue, or another consumer has already moved it.
                     Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
                     Err(error) => error,
                 };
-                tracing::warn!(%error, reason, "an item cannot be read");
+                tracing::warn!(path, %error, reason, "skipping malformed queue item");
                 return Ok(ClaimResult::Invalid(self.key.clone(), vec![error]));
             }
         };
@@ -329,7 +340,7 @@ impl Claim {
         Ok(ClaimResult::Claimed(deliveries.collect()))
     }
 
-    /// Whether the items are in the queue until they are acknowledged.
+    /// Returns `true` if the items stay in the queue until they are acknowledged.
     pub(super) fn is_at_least_once(&self) -> bool {
         self.session != SessionId(0)
     }
@@ -338,7 +349,9 @@ impl Claim {
         self.claimer.connection.state().session() != Some(self.session)
     }
 
-    /// Takes an item out of the queue for good; with `moved`, these bytes are put below that path in the same transaction.
+    /// Permanently removes the item at `index` from the queue.
+    ///
+    /// If `move_to` is set, the same transaction creates a node with that data under that path.
     pub(super) async fn finish(
         &self,
         index: usize,
@@ -354,7 +367,8 @@ impl Claim {
         let mut node = self.node.lock().await;
         let remaining = node.items.iter().filter(|(other, _)| *other != index);
         let remaining: Vec<_> = remaining.cloned().collect();
-        let item_path = ZPathBuf::new(store.item_path(&self.key)).expect("it was read");
+        let item_path = ZPathBuf::new(store.item_path(&self.key))
+            .expect("the item was read from this path, so it is valid");
         let version = node.version;
         let client = store.client.with_session(self.session);
         // Item names restart when the queue is deleted and created again. A multi cannot check a
@@ -384,7 +398,8 @@ impl Claim {
                 multi.set_data(&item_path, data).version(version);
             }
         };
-        // Not by the claim: somebody may have deleted that, and the item is delivered again.
+        // The claim's absence would prove nothing: another client may have deleted only the claim,
+        // in which case the item is redelivered.
         let proof = if remaining.is_empty() {
             CommitProof::Deletes(&item_path, node.czxid)
         } else {
@@ -414,7 +429,7 @@ impl Claim {
         }
     }
 
-    /// Why an item could not be taken out of the queue.
+    /// Converts a request error from [`finish`](Self::finish) into a recipe error.
     fn to_error(&self, error: zk_client::Error) -> Error {
         let path = self.claimer.store.item_path(&self.key);
         if error.is_no_node() || error.is_bad_version() {
@@ -428,14 +443,16 @@ impl Claim {
         .with_hint(REDELIVERY_HINT)
     }
 
-    /// Puts an item that is in no queue.
+    /// Puts an item that has already been deleted from its queue into the queue at `path`.
     async fn put_removed(&self, path: &ZPathBuf, data: Bytes) -> Result<(), Error> {
         let store = &self.claimer.store;
         if *path == store.path {
             let name = self.key.name_prefix().into();
-            let item = store.decode(data).expect("it was encoded here");
+            let item = store
+                .decode(data)
+                .expect("the data was encoded by this queue");
             let data = item.into_iter().next().unwrap_or_default();
-            // It had its place in the queue already, so it does not wait for one.
+            // The item was already admitted to the queue once, so skip the capacity check.
             return store.put_ignoring_capacity(&[NewItem { name, data }]).await;
         }
         let failed = |error| Error::from_client(path, error);
@@ -473,7 +490,8 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         if self.state.send_replace(HoldState::Released) == HoldState::Held {
-            // Without the task that takes it there is no runtime, and soon no session.
+            // The send fails only if the runtime has shut down, in which case the session ends soon
+            // too.
             let _ = self.claimer.release_tx.send(ClaimRelease {
                 key: self.key.clone(),
                 nodes: self.nodes.clone(),

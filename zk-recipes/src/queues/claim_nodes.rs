@@ -30,7 +30,7 @@ pub(super) struct ClaimNodes {
     pub(super) token: ZPathBuf,
 }
 
-/// Which nodes of a claim exist.
+/// The set of claim nodes that currently exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Existing {
     /// The version of the claim, if it is still ours.
@@ -44,7 +44,7 @@ impl ClaimNodes {
     pub(super) fn new(lock_path: ZPath<'_>, item: &str) -> Self {
         let join = |parent: ZPath<'_>, name: &str| {
             ZPathBuf::new(child_path(parent, name))
-                .expect("an item's name and a UUID are valid names")
+                .expect("item names and UUIDs are valid path segments")
         };
         let owner = join(lock_path, &format!("owner-{item}"));
         Self {
@@ -54,8 +54,11 @@ impl ClaimNodes {
         }
     }
 
-    /// Creates the nodes and returns their czxid; `None` if another consumer has the item. `stale`
-    /// holds the [tokens](Self::stale_tokens) of a previous owner. `client` is bound to a session.
+    /// Creates the claim's nodes and returns their czxid, or `None` if another consumer has claimed
+    /// the item.
+    ///
+    /// `stale` lists the [tokens](Self::stale_tokens) left by a previous owner. `client` must be
+    /// bound to a session.
     pub(super) async fn create(
         &self,
         client: &Client,
@@ -83,7 +86,8 @@ impl ClaimNodes {
             Err(failed) => match (failed.failed_index(), failed.code()) {
                 (Some(0), Some(ErrorCode::NODE_EXISTS)) => Ok(None),
                 (Some(0), Some(ErrorCode::NO_NODE)) => Err(CreateError::NoLockPath),
-                // The previous owner's ACL protects its nodes. They go with its session.
+                // The previous owner's ACL protects its nodes. They disappear when its session
+                // ends.
                 (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => Ok(None),
                 (Some(2..), _) if is_conflict(&failed) => Err(CreateError::StaleOwner),
                 _ => Err(CreateError::Failed(failed.into())),
@@ -91,7 +95,7 @@ impl ClaimNodes {
         }
     }
 
-    /// Lists the tokens that a previous owner has left; `None` if their parent does not exist.
+    /// Lists the tokens left by a previous owner, or returns `None` if their parent does not exist.
     pub(super) async fn stale_tokens(
         &self,
         client: &Client,
@@ -135,7 +139,7 @@ impl ClaimNodes {
         }
     }
 
-    /// Deletes whatever is left of the claim with this czxid, and nothing of a later claim.
+    /// Deletes any remaining nodes of the claim with this czxid, without touching a later claim.
     pub(super) async fn release(
         &self,
         client: &Client,
@@ -180,10 +184,10 @@ impl Existing {
     };
 }
 
-/// Why a claim was not created.
+/// The reason why a claim could not be created.
 pub(super) enum CreateError {
     NoLockPath,
-    /// A previous owner has left nodes, or they have changed since they were listed.
+    /// A previous owner left nodes behind, or those nodes changed after they were listed.
     StaleOwner,
     Failed(zk_client::Error),
 }

@@ -1,7 +1,9 @@
-//! `QueueConsumer`: the items of a queue, one after the other. A task claims them; the user's side is a shelf on which they lie.
+//! [`QueueConsumer`] and the background task that claims items for it.
 //!
-//! What to claim is decided in [`backlog`](super::backlog), and how much of it in [`prefetch`](super::prefetch). Here are the reasons to look: a
-//! user who asks, an event of the queue, a claim that is given back, and time.
+//! The task passes claimed items to the consumer through a [`PrefetchBuffer`].
+//! [`backlog`](super::backlog) decides which items to claim, and [`prefetch`](super::prefetch)
+//! decides how many. The task wakes up when the caller requests an item, a watch event arrives, a
+//! claim is released or a timer fires.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -26,11 +28,14 @@ use crate::kit::children::child_path;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
-/// How often to look whether other consumers have given items back, or have died. No event tells it: each consumer would have to be told of
-/// each claim of all others.
+/// How often to check whether other consumers have released their claims or died.
+///
+/// Polling is used because a watch would notify every consumer of every other consumer's claims.
 const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The items of a queue, each as soon as it can be worked on: a stream. From `consume` of the queue.
+/// A stream that yields a queue's items as they become available.
+///
+/// Created by the queue's `consume` method.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -51,29 +56,36 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 ///
-/// Errors come between the items: [`InvalidItem`](crate::ErrorKind::InvalidItem) for one that cannot be read,
-/// [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) for one that may have been taken, [`Request`](crate::ErrorKind::Request) for one that this
-/// client may not read. The stream goes on after them. It ends after an error that leaves nothing to wait for: the client is closed, or a
-/// server refuses what a consumer has to do.
+/// The stream yields these errors for individual items and then continues:
 ///
-/// # Several at a time
+/// * [`InvalidItem`](crate::ErrorKind::InvalidItem) if an item cannot be decoded.
+/// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) if an item may or may not have
+///   been taken.
+/// * [`Request`](crate::ErrorKind::Request) if the client has no permission to read an item.
 ///
-/// To work on several items at a time, take the next one before the last is acknowledged. Where the work on an item takes a few
-/// milliseconds at most, the consumer claims some items ahead, so that nobody waits for a server. What is not asked for within a second is
-/// given back, except by a consumer that [takes items first](super::DistributedQueue::consume_at_most_once). The repository's `docs/recipes.md` has
-/// a worker with four at a time, which ends with them when it is asked to stop.
+/// The stream ends after a fatal error, which occurs when the client is closed or the server
+/// rejects a request that the consumer depends on.
 ///
-/// A consumer takes the items in their order. Where several consumers are busy at the same queue, each of them begins a little behind the
-/// first item, unless that is more urgent, because all would try the same one otherwise.
+/// # Concurrency
+///
+/// To process several items concurrently, request the next item before acknowledging the previous
+/// one. If items take at most a few milliseconds to process, the consumer prefetches some to hide
+/// the server's latency. Prefetched items that are not requested within one second are released,
+/// except by an [at-most-once](super::DistributedQueue::consume_at_most_once) consumer.
+///
+/// A single consumer receives items in queue order. When several consumers compete for the same
+/// queue, each starts at a small random offset so that they do not all race for the first item. The
+/// offset never skips a higher-priority item.
 ///
 /// # Cancellation
 ///
-/// Dropping this gives back the items that it has not delivered; deliveries are not affected. An
-/// at-most-once consumer has to put them back in the background, which fails if the client is
-/// closed first, so end it with [`close`](Self::close). Errors that were never returned become
-/// [background errors](zk_client::Client::background_errors).
+/// Dropping the consumer releases the items that it has not delivered, and does not affect existing
+/// deliveries. An at-most-once consumer has to requeue its undelivered items in the background,
+/// which fails if the client is closed first, so shut it down with [`close`](Self::close). Errors
+/// that were never returned are reported as [background
+/// errors](zk_client::Client::background_errors).
 #[derive(Debug)]
-#[must_use = "a consumer that is dropped takes nothing"]
+#[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]
 pub struct QueueConsumer {
     buffer: Arc<PrefetchBuffer>,
@@ -113,28 +125,30 @@ impl QueueConsumer {
         self.buffer.poll(cx)
     }
 
-    /// The next item.
+    /// Waits for the next item, or returns `None` once the consumer has stopped.
     ///
     /// # Cancellation
     ///
-    /// Safe. An at-most-once consumer starts a delete only while a call is waiting, so a future
-    /// that is polled once and dropped never causes one. If the call is cancelled during the
+    /// Cancel safe. An at-most-once consumer starts a delete only while a call is waiting, so a
+    /// future that is polled once and dropped never causes one. If the call is canceled during the
     /// delete, the item goes to the next call or to [`close`](Self::close).
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
         let _waiter = self.at_most_once.then(|| WaiterGuard(&self.buffer));
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 
-    /// Stops taking items, and returns what would otherwise be lost: errors that
-    /// [`next`](Self::next) has not returned, and items that an at-most-once consumer has removed
-    /// from the queue but not delivered. Process those items or [requeue](Delivery::requeue) them.
-    /// Claims on prefetched items are released in the background. Afterwards `next` returns `None`.
+    /// Stops the consumer and returns the items and errors that would otherwise be lost.
     ///
-    /// If a delete or a claim is in flight, this waits for its result, which needs a connection.
+    /// The result contains errors that [`next`](Self::next) has not returned, and items that an
+    /// at-most-once consumer has removed from the queue but not delivered. Process those items or
+    /// [requeue](Delivery::requeue) them. Claims on prefetched items are released in the
+    /// background. After this call, `next` returns `None`.
+    ///
+    /// If a delete or a claim is in flight, this waits for its result, which requires a connection.
     ///
     /// # Cancellation
     ///
-    /// Safe: call it again to get the items.
+    /// Cancel safe. Call it again to get the items.
     #[must_use = "these items are no longer in the queue"]
     pub async fn close(&mut self) -> Vec<Result<Delivery, Error>> {
         self.buffer.close();
@@ -142,7 +156,7 @@ impl QueueConsumer {
     }
 }
 
-/// Unregisters a call of `next` when it ends or is cancelled.
+/// A guard that unregisters the waker of a `next` call when the call completes or is canceled.
 struct WaiterGuard<'s>(&'s PrefetchBuffer);
 
 impl Drop for WaiterGuard<'_> {
@@ -166,7 +180,7 @@ impl Drop for QueueConsumer {
     }
 }
 
-/// The task.
+/// The background task that watches the queue and claims items for one consumer.
 struct ConsumerTask {
     backlog: Backlog,
     watch: ManagedWatch,
@@ -174,15 +188,15 @@ struct ConsumerTask {
     claimer: Claimer,
     release_rx: mpsc::UnboundedReceiver<ClaimRelease>,
     at_most_once: bool,
-    /// The queue has to be listed.
+    /// Set after a gap in the watch events, until the queue's children have been listed again.
     needs_listing: bool,
-    /// When the claims were looked at last.
     last_claims_poll: Instant,
     has_warned: bool,
 }
 
 impl ConsumerTask {
-    /// `exit_guard` is dropped with the task, whatever ends it.
+    /// Runs the consumer, then releases its remaining claims. `exit_guard` wakes the consumer even
+    /// if the task is aborted.
     async fn run(mut self, exit_guard: TaskExitGuard) {
         if let Err(error) = self.run_loop().await
             && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
@@ -200,7 +214,7 @@ impl ConsumerTask {
             ..
         } = self;
         drop(watch);
-        // After an error the user may still take what is on the shelf.
+        // After an error, the caller can still receive the items that are already buffered.
         while !buffer.state().is_dropped {
             let next_idle_check = release_idle(&buffer, at_most_once);
             tokio::select! {
@@ -215,13 +229,14 @@ impl ConsumerTask {
             .into_iter()
             .filter(|error| !error.is_closed())
         {
-            let context = "a queue consumer was dropped before it returned this error";
+            let context = "queue consumer was dropped with an unreported error";
             claimer.store.client.report_background_error(context, error);
         }
         for delivery in buffer.drain() {
             delivery.release_undelivered().await;
         }
-        // Each delivery has a sender. When the last one is gone, so is this task.
+        // Drop our sender. Each delivery holds another, so the task exits after the last delivery
+        // is dropped.
         claimer.release_tx = mpsc::unbounded_channel().0;
         while let Some(release) = release_rx.recv().await {
             claimer.release(&release).await;
@@ -281,7 +296,7 @@ impl ConsumerTask {
         }
     }
 
-    /// Takes in what has come already.
+    /// Handles all pending watch events without waiting.
     fn drain_events(&mut self) -> Result<(), AttemptError> {
         let mut noop_cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(event) = self.watch.poll_next(&mut noop_cx) {
@@ -302,7 +317,7 @@ impl ConsumerTask {
         }
     }
 
-    /// Gives back a claim, and all others that wait for it, in one round trip.
+    /// Releases `first` and all other pending claims, pipelined into one round trip.
     async fn release_claims(&mut self, first: ClaimRelease) {
         let mut in_flight = JoinSet::new();
         let mut next = Some(first);
@@ -329,7 +344,11 @@ impl ConsumerTask {
         self.needs_listing = false;
         if let (Some(child), false) = (self.backlog.on_listed(&names), self.has_warned) {
             self.has_warned = true;
-            tracing::warn!(path = %store.path, child, "a child that is no item is ignored");
+            tracing::warn!(
+                path = %store.path,
+                child,
+                "ignoring a child of the queue that is not a queue item"
+            );
         }
         Ok(())
     }
@@ -342,13 +361,17 @@ impl ConsumerTask {
         Ok(())
     }
 
-    /// Claims as many items as the user wants. If there are too few, returns when none was available.
+    /// Claims items until the buffer's demand is met.
+    ///
+    /// If the backlog runs out first, returns the time at which it was found to have no available
+    /// item.
     async fn fill_buffer(&mut self) -> Result<Option<Now>, AttemptError> {
         loop {
             let now = self.buffer.now();
             let mut wanted = self.buffer.state().demand(now);
             if self.at_most_once {
-                // What nobody has asked for would be lost with this process.
+                // Never prefetch, because a deleted but undelivered item is lost if the process
+                // exits.
                 wanted = wanted.min(1) * usize::from(self.buffer.state().waiter.is_some());
             }
             if wanted == 0 {
@@ -418,12 +441,13 @@ impl ConsumerTask {
                         self.buffer.push_error(error);
                     }
                 }
-                // It is tried again in the next session.
+                // Retry the item in the next session.
                 Err(AttemptError::SessionEnded) => {
                     let now = self.now();
                     self.backlog.on_released(key, false, now);
                 }
-                // The others go on: a claim whose answer nobody waits for would stay as long as the session.
+                // Let the other attempts finish. A claim whose reply is ignored would leak until
+                // the session ends.
                 Err(error) => failure = Some(error),
             }
         }
@@ -432,9 +456,10 @@ impl ConsumerTask {
     }
 }
 
-/// Gives back prefetched items that the user has not taken, and returns when to check again.
+/// Releases prefetched items that have been idle too long, and returns the time until the next
+/// check.
 fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration> {
-    // An item that was already taken out of the queue would lose its place.
+    // An item that was already deleted from the queue would lose its position if it were put back.
     if at_most_once {
         None
     } else {
@@ -442,7 +467,7 @@ fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration>
     }
 }
 
-/// Sleeps forever on `None`.
+/// Sleeps for `duration`, or forever if it is `None`.
 async fn sleep(duration: Option<Duration>) {
     match duration {
         Some(duration) => tokio::time::sleep(duration).await,
@@ -450,7 +475,7 @@ async fn sleep(duration: Option<Duration>) {
     }
 }
 
-/// The names of the children; there are none where the path is missing.
+/// Lists the children of `path`, treating a missing node as having none.
 async fn list_children(
     buffer: &PrefetchBuffer,
     store: &ItemStore,
@@ -464,7 +489,7 @@ async fn list_children(
     }
 }
 
-/// What a task has returned; `None` if the runtime ends.
+/// Returns a task's output, or `None` if the runtime is shutting down. Propagates panics.
 pub(super) fn join_output<T>(result: Result<T, JoinError>) -> Option<T> {
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => Some(value),

@@ -1,4 +1,4 @@
-//! `Delivery`: an item as its user has it.
+//! An item received from a queue, [`Delivery`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
 use crate::kit::background_result::BackgroundResult;
 
-const MOVE_FAILED_MESSAGE: &str = "failed to put back an item that was removed from its queue";
+const MOVE_FAILED_MESSAGE: &str =
+    "failed to requeue an item that was already removed from its queue";
 
-/// An item that this process works on. From a [`QueueConsumer`](super::QueueConsumer).
+/// An item received from a [`QueueConsumer`](super::QueueConsumer).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -32,7 +33,7 @@ const MOVE_FAILED_MESSAGE: &str = "failed to put back an item that was removed f
 ///
 /// let mut consumer = jobs.consume();
 /// let job = consumer.next().await.ok_or("the client is closed")??;
-/// // The work is dropped before another consumer can have the item.
+/// // `run` cancels the work before another consumer can claim the item.
 /// if job.run(resize(job.data())).await? {
 ///     job.ack().await?;
 /// } else {
@@ -41,23 +42,25 @@ const MOVE_FAILED_MESSAGE: &str = "failed to put back an item that was removed f
 /// # Ok(()) }
 /// ```
 ///
-/// No other consumer gets the item while this value and the session live. Dropped without [`ack`](Self::ack) it gives the item back, which
-/// keeps its place and is delivered again. So it is when the process dies, once its session has ended. An item may be delivered more than
-/// once, therefore, and the work on it must allow that.
+/// No other consumer receives the item while this value exists and the session is alive. Dropping
+/// the delivery without calling [`ack`](Self::ack) releases the item, which keeps its position in
+/// the queue and is redelivered. The same happens if the process dies, once its session expires.
+/// Items can therefore be delivered more than once, so processing must be idempotent.
 ///
 /// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
-/// left the queue, and is lost if it is dropped.
+/// been removed from the queue, and is lost if it is dropped.
 ///
 /// # Lost claims
 ///
-/// Once the claim on the item is lost, because its session ended or an operator deleted it,
-/// acknowledging, moving or dropping this delivery affects neither the item nor the claim of the
-/// next consumer. Curator's consumers have no such fence: a stale one can delete both.
+/// The claim on an item is lost when its session ends or an operator deletes it. After that,
+/// acknowledging, moving or dropping this delivery affects neither the item nor the next consumer's
+/// claim. Curator's consumers have no such fence: a stale one can delete both.
 ///
-/// If a queue's path is deleted while its lock path stays and consumers run, new items reuse
-/// the names of old ones, and Curator's layout allows no atomic check for that: an ack reads the
-/// item first, but deletes a new item that replaces it between that read and the delete.
-#[must_use = "a dropped item is delivered again, or lost if it was consumed at most once"]
+/// If a queue's path is deleted while consumers are running and its lock path remains, new items
+/// reuse the names of old ones. Curator's layout allows no atomic check for this. An ack reads the
+/// item first, but it still deletes a new item that replaces the old one between that read and the
+/// delete.
+#[must_use = "a dropped item is redelivered, or lost if it came from an at-most-once consumer"]
 pub struct Delivery {
     pub(super) claim: Arc<Claim>,
     pub(super) index: usize,
@@ -65,27 +68,28 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Its place among those that were claimed: in the queue, and in its node.
+    /// Returns the delivery order: the node's position in the queue, then the item's index in the
+    /// node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
         (self.claim.key.clone(), self.index)
     }
 
-    /// Whether the session of the claim has ended.
+    /// Returns `true` if the item has a claim whose session has ended.
     pub(super) fn has_session_ended(&self) -> bool {
         self.claim.is_at_least_once() && self.claim.has_session_ended()
     }
 
-    /// The user gets it.
     pub(super) fn mark_delivered(&self) {
         self.claim.was_delivered.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the item has already been deleted from the queue.
+    /// Returns `true` if the item has already been deleted from the queue.
     pub(super) fn is_removed(&self) -> bool {
         !self.claim.is_at_least_once()
     }
 
-    /// Gives back an item that nobody was given. One that was taken out of the queue is put at the end of it.
+    /// Releases an item that was never delivered. If it was already deleted, requeues it at the
+    /// end.
     pub(super) async fn release_undelivered(self) {
         let client = self.claim.claimer.store.client.clone();
         if self.is_removed()
@@ -95,40 +99,47 @@ impl Delivery {
         }
     }
 
-    /// What was put.
+    /// Returns the item's payload.
     pub fn data(&self) -> &Bytes {
         &self.data
     }
 
-    /// The name of the item's node. Items that Java's `putMulti` has put have one in common.
+    /// Returns the name of the item's node.
+    ///
+    /// Items added by one call to Curator's `putMulti` share a node.
     pub fn node(&self) -> &str {
         &self.claim.key.name
     }
 
-    /// The item's id, in a [`DistributedIdQueue`](super::DistributedIdQueue).
+    /// Returns the item's id, if it came from a [`DistributedIdQueue`](super::DistributedIdQueue).
     pub fn id(&self) -> Option<&str> {
         self.claim.key.id(self.claim.claimer.store.kind)
     }
 
-    /// Its priority, in a [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
+    /// Returns the item's priority, if it came from a
+    /// [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
     pub fn priority(&self) -> Option<i32> {
         self.claim.key.priority(self.claim.claimer.store.kind)
     }
 
-    /// From when on it could be taken, in a [`DistributedDelayQueue`](super::DistributedDelayQueue).
+    /// Returns the item's due time, if it came from a
+    /// [`DistributedDelayQueue`](super::DistributedDelayQueue).
     pub fn due(&self) -> Option<SystemTime> {
         self.claim.key.due(self.claim.claimer.store.kind)
     }
 
-    /// Runs work on the item, and drops it before another consumer can have the item, as [`Guard::run`](crate::Guard::run) does.
+    /// Runs `work`, canceling it before another consumer can claim the item.
+    ///
+    /// This is the queue equivalent of [`Guard::run`](crate::Guard::run).
     ///
     /// # Errors
     ///
-    /// [`MayHaveExpired`](crate::ErrorKind::MayHaveExpired) and [`Lost`](crate::ErrorKind::Lost): the work was dropped, and the item is delivered again.
+    /// Returns [`MayHaveExpired`](crate::ErrorKind::MayHaveExpired) or
+    /// [`Lost`](crate::ErrorKind::Lost) if `work` was canceled. The item will be redelivered.
     ///
     /// # Cancellation
     ///
-    /// As the work's own.
+    /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         if self.claim.is_at_least_once() {
             let result = self.claim.watcher().run(work).await;
@@ -138,44 +149,52 @@ impl Delivery {
         }
     }
 
-    /// What is known of the claim, for other tasks and for work that blocks its thread. An operator who deletes the claim is not noticed
-    /// before [`ack`](Self::ack). `None` for a consumer that [takes items first](super::DistributedQueue::consume_at_most_once).
+    /// Returns a watcher for the claim, for use by other tasks or by blocking code.
     ///
-    /// Its [`fenced_multi`](GuardWatcher::fenced_multi) starts with two checks, and commits only
-    /// while this very claim exists. Otherwise it fails with `NoNode`, `BadVersion` or
-    /// `SessionExpired`.
+    /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
+    /// consumer. If an operator deletes the claim, this is not detected until [`ack`](Self::ack).
+    ///
+    /// The watcher's [`fenced_multi`](GuardWatcher::fenced_multi) starts with two check operations
+    /// and commits only while this exact claim exists. Otherwise it fails with `NoNode`,
+    /// `BadVersion` or `SessionExpired`.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.claim.is_at_least_once().then(|| self.claim.watcher())
     }
 
-    /// Takes the item out of the queue, because the work on it is done. It is never delivered again after that.
+    /// Acknowledges the item, removing it from the queue.
+    ///
+    /// Once this succeeds, the item is never delivered again.
     ///
     /// # Errors
     ///
-    /// * [`Lost`](crate::ErrorKind::Lost): the session ended before, or somebody has deleted the item. It may be delivered again, and may have
-    ///   been already.
-    /// * [`Request`](crate::ErrorKind::Request): a server refuses it; or the session ended while the answer was on its way, so that it is not
-    ///   known whether the item is delivered again.
+    /// * [`Lost`](crate::ErrorKind::Lost) if the session had already ended or another client
+    ///   deleted the item. The item may be redelivered, or may have been already.
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request, or if the
+    ///   session ended while it was in flight. In the latter case it is unknown whether the item
+    ///   will be redelivered.
     ///
     /// # Cancellation
     ///
-    /// The item is out of the queue, or is delivered again.
+    /// If the future is dropped, the item is either removed from the queue or redelivered.
     #[doc(alias("acknowledge", "consume", "task_done"))]
     pub async fn ack(self) -> Result<(), Error> {
         self.claim.finish(self.index, None).await
     }
 
-    /// As [`ack`](Self::ack), without waiting for the server, so that the work on the next item can begin. It waits while 256 of them are on their
-    /// way. [`flush`](super::DistributedQueue::flush) of the queue waits for all, and tells if one failed; so does the log. What is on its way
-    /// when the process ends may be delivered again.
+    /// Like [`ack`](Self::ack), but does not wait for the server's reply.
+    ///
+    /// This lets the caller start on the next item right away. It waits only if 256 background acks
+    /// are already in flight. The queue's [`flush`](super::DistributedQueue::flush) method waits
+    /// for all of them and reports failures, which are also logged. Items whose acks are still in
+    /// flight when the process exits may be redelivered.
     ///
     /// # Cancellation
     ///
-    /// The item is delivered again.
+    /// If the future is dropped, the item is redelivered.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn ack_in_background(self) {
         let store = Arc::clone(&self.claim.claimer.store);
         store
@@ -184,35 +203,39 @@ impl Delivery {
             .await;
     }
 
-    /// Puts the item at the end of the queue, in the same transaction in which it is given back. It keeps its id, priority or time, and
-    /// comes behind all others that have the same.
+    /// Atomically releases the item and moves it to the end of the queue.
+    ///
+    /// The item keeps its id, priority or due time, and is placed after all other items with the
+    /// same value.
     ///
     /// # Errors
     ///
-    /// As [`ack`](Self::ack).
+    /// See [`ack`](Self::ack).
     ///
     /// # Cancellation
     ///
-    /// The item keeps its place, or is at the end. An item of an at-most-once consumer is still
-    /// moved once this future has been polled; a failure then becomes a
-    /// [background error](zk_client::Client::background_errors).
+    /// If the future is dropped, the item either keeps its position or is moved to the end. An item
+    /// from an at-most-once consumer is always moved once the future has been polled, and a failure
+    /// is then reported as a [background error](zk_client::Client::background_errors).
     #[doc(alias("nack", "REQUEUE"))]
     pub async fn requeue(self) -> Result<(), Error> {
         let path = self.claim.claimer.store.path.clone();
         self.move_to(path).await
     }
 
-    /// Moves the item to the queue for items that cannot be worked on, in one transaction: see
+    /// Atomically moves the item to the dead-letter queue.
+    ///
+    /// Use this for items that cannot be processed. See
     /// [`dead_letter_path`](super::QueueBuilder::dead_letter_path).
     ///
     /// # Errors
     ///
-    /// As [`ack`](Self::ack).
+    /// See [`ack`](Self::ack).
     ///
     /// # Cancellation
     ///
-    /// The item is delivered again, or is set aside. For an at-most-once consumer, see
-    /// [`requeue`](Self::requeue).
+    /// If the future is dropped, the item is either redelivered or dead-lettered. For an
+    /// at-most-once consumer, see [`requeue`](Self::requeue).
     #[doc(alias("dead letter", "reject"))]
     pub async fn dead_letter(self) -> Result<(), Error> {
         let path = self.claim.claimer.store.dead_letter_path.clone();
@@ -226,7 +249,7 @@ impl Delivery {
         if !is_removed {
             return moved.await;
         }
-        // This is the only copy of the item, so the put must outlive a cancelled caller.
+        // This is the only copy of the item, so the put must finish even if the caller is canceled.
         let client = store.client.clone();
         let task = tokio::spawn(async move {
             BackgroundResult::new(&client, MOVE_FAILED_MESSAGE, moved.await)

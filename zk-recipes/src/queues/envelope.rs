@@ -1,7 +1,8 @@
-//! The bytes of a node that holds items, as Curator's `ItemSerializer` writes them.
+//! The encoding of item nodes, compatible with Curator's `ItemSerializer`.
 //!
-//! Pure. All numbers are big-endian: the version `00010001`; for each item `01`, its length in four bytes, and its bytes; at the end `02`.
-//! One node can hold several items.
+//! A node holds one or more items. Its data starts with the version `0x00010001`. Each item follows
+//! as the opcode `0x01`, a four-byte length and the payload. The opcode `0x02` marks the end. All
+//! integers are big-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -9,7 +10,7 @@ const VERSION: u32 = 0x0001_0001;
 const ITEM_OPCODE: u8 = 1;
 const EOF_OPCODE: u8 = 2;
 
-/// How many bytes there are beside those of the items.
+/// Returns the number of framing bytes in a node with this many items.
 pub(super) fn overhead(items: usize) -> usize {
     5 + items * 5
 }
@@ -19,31 +20,35 @@ pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
     bytes.put_u32(VERSION);
     for item in items {
         bytes.put_u8(ITEM_OPCODE);
-        bytes.put_u32(item.len().try_into().expect("what fits into a node"));
+        bytes.put_u32(
+            item.len()
+                .try_into()
+                .expect("an item is limited to the size of a node"),
+        );
         bytes.put_slice(item);
     }
     bytes.put_u8(EOF_OPCODE);
     bytes.freeze()
 }
 
-/// The items; if they cannot be read, why.
+/// Decodes the items in a node, or returns the reason why the data is malformed.
 pub(super) fn decode(mut bytes: Bytes) -> Result<Vec<Bytes>, &'static str> {
     if bytes.try_get_u32() != Ok(VERSION) {
-        return Err("its bytes do not begin as those of an item do");
+        return Err("missing or unknown version header");
     }
     let mut items = Vec::new();
     loop {
         match bytes.try_get_u8() {
             Ok(ITEM_OPCODE) => {}
-            Ok(EOF_OPCODE) if items.is_empty() => return Err("it holds no item"),
+            Ok(EOF_OPCODE) if items.is_empty() => return Err("node contains no items"),
             Ok(EOF_OPCODE) => return Ok(items),
-            Ok(_) => return Err("it holds something that is no item"),
-            Err(_) => return Err("its end is missing"),
+            Ok(_) => return Err("unknown opcode"),
+            Err(_) => return Err("data is truncated"),
         }
-        let length = bytes.try_get_u32().map_err(|_| "its end is missing")?;
+        let length = bytes.try_get_u32().map_err(|_| "data is truncated")?;
         match usize::try_from(length) {
             Ok(length) if length <= bytes.len() => items.push(bytes.split_to(length)),
-            _ => return Err("an item in it is longer than the node"),
+            _ => return Err("item length exceeds the remaining data"),
         }
     }
 }
@@ -54,7 +59,7 @@ mod tests {
 
     use super::*;
 
-    /// As Curator 5.4 has written them.
+    /// The expected bytes were written by Curator 5.4.
     #[test]
     fn encoding_matches_curator() {
         let one = b"\0\x01\0\x01\x01\0\0\0\x03one\x02";
@@ -69,19 +74,16 @@ mod tests {
     #[test]
     fn malformed_envelope_reports_reason() {
         for (bytes, reason) in [
-            (&b""[..], "its bytes do not begin as those of an item do"),
-            (
-                b"plain text",
-                "its bytes do not begin as those of an item do",
-            ),
-            (b"\0\x01\0\x01", "its end is missing"),
-            (b"\0\x01\0\x01\x02", "it holds no item"),
-            (b"\0\x01\0\x01\x07", "it holds something that is no item"),
-            (b"\0\x01\0\x01\x01\0\0", "its end is missing"),
-            (b"\0\x01\0\x01\x01\0\0\0\x01x", "its end is missing"),
+            (&b""[..], "missing or unknown version header"),
+            (b"plain text", "missing or unknown version header"),
+            (b"\0\x01\0\x01", "data is truncated"),
+            (b"\0\x01\0\x01\x02", "node contains no items"),
+            (b"\0\x01\0\x01\x07", "unknown opcode"),
+            (b"\0\x01\0\x01\x01\0\0", "data is truncated"),
+            (b"\0\x01\0\x01\x01\0\0\0\x01x", "data is truncated"),
             (
                 b"\0\x01\0\x01\x01\xff\xff\xff\xffx\x02",
-                "an item in it is longer than the node",
+                "item length exceeds the remaining data",
             ),
         ] {
             assert_eq!(decode(Bytes::from_static(bytes)), Err(reason), "{bytes:?}");

@@ -1,14 +1,14 @@
-//! Failures of background puts and acks, and which handles of a queue have reported them.
+//! Error reporting for background puts and acks.
 //!
-//! As with `fsync` errors on Linux, every handle that exists at the time of a failure reports it
-//! once. A handle that is created later reports it only if no other handle has done so yet.
+//! As with `fsync` errors on Linux, every queue handle that exists at the time of a failure reports
+//! it once. A handle that is created later reports it only if no other handle has done so yet.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::Error;
 
-/// Shared by all handles of a queue.
+/// The record of background failures, shared by all handles of a queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Failures(Arc<Mutex<State>>);
 
@@ -39,7 +39,7 @@ impl Failures {
     }
 }
 
-/// How many failures one handle has reported. A clone counts separately.
+/// The number of failures reported by a handle. Each clone keeps a separate count.
 #[derive(Debug)]
 pub(super) struct FailureCursor {
     failures: Failures,
@@ -53,8 +53,10 @@ impl Clone for FailureCursor {
 }
 
 impl FailureCursor {
-    /// Waits for `flushed`, and returns the latest failure that this handle had not reported when
-    /// the wait began. So concurrent calls all report it, and a cancelled call consumes nothing.
+    /// Waits for `flushed`, then returns the latest failure that this handle had not reported when
+    /// the wait began.
+    ///
+    /// Concurrent calls therefore all report the failure, and a canceled call does not consume it.
     pub(super) async fn report_after(
         &self,
         flushed: impl Future<Output = Result<(), Error>>,

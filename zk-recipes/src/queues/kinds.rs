@@ -1,4 +1,5 @@
-//! The queues that differ in what is said of an item when it is put.
+//! The FIFO, priority, delay and id queues, which differ only in the metadata attached to each
+//! item.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,7 +14,7 @@ use super::put::{Put, Shared};
 use super::store::{NewItem, QueuedItem};
 use crate::error::Error;
 
-/// What all of them can do.
+/// Implements the methods that all queue types share.
 macro_rules! queue {
     ($queue:ident, $kind:expr) => {
         impl Queue for $queue {
@@ -30,119 +31,131 @@ macro_rules! queue {
         }
 
         impl $queue {
-            /// The queue at this path. Nothing is sent.
+            /// Creates a handle to the queue at `path` without contacting the server.
             ///
             /// # Errors
             ///
-            /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+            /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
             pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
                 Self::builder(client, path).build()
             }
 
-            /// For a queue with options.
+            /// Returns a builder for the queue at `path`.
             pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueBuilder<Self> {
                 QueueBuilder::new(client, &path.into_path())
             }
 
-            /// The path below which the items are.
+            /// Returns the parent path of the item nodes.
             pub fn path(&self) -> ZPath<'_> {
                 self.shared.store.path()
             }
 
-            /// Begins to take items. Several consumers may do so at the same time, in this process and in others.
+            /// Starts a consumer with at-least-once delivery.
+            ///
+            /// Any number of consumers can run concurrently, in this process or in others.
             ///
             /// # Panics
             ///
-            /// Outside of a tokio runtime with a timer.
+            /// Panics if called outside a tokio runtime with the timer enabled.
             #[doc(alias = "buildQueue")]
             pub fn consume(&self) -> QueueConsumer {
                 QueueConsumer::start(&self.shared.store, false)
             }
 
-            /// Begins to take items, each out of the queue before it is handed out: one whose work fails, or whose process dies, is lost. Java
-            /// programs without a `lockPath` do so. All consumers of a queue must do it the same way.
+            /// Starts a consumer with at-most-once delivery.
             ///
-            /// End the consumer with [`close`](QueueConsumer::close), which returns the items
+            /// Each item is removed from the queue before it is delivered, so it is lost if
+            /// processing fails or the process dies. Curator behaves this way when no `lockPath` is
+            /// set. All consumers of a queue must use the same delivery mode.
+            ///
+            /// Shut the consumer down with [`close`](QueueConsumer::close), which returns the items
             /// that it has removed but not delivered.
             ///
             /// # Panics
             ///
-            /// Outside of a tokio runtime with a timer.
+            /// Panics if called outside a tokio runtime with the timer enabled.
             pub fn consume_at_most_once(&self) -> QueueConsumer {
                 QueueConsumer::start(&self.shared.store, true)
             }
 
-            /// The first item, which stays in the queue; somebody may be at work on it.
+            /// Returns the first item without removing it, or `None` if the queue is empty.
+            ///
+            /// A consumer may already be processing the item.
             ///
             /// # Errors
             ///
-            /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::ErrorKind::Request) if a request fails.
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn peek(&self) -> Result<Option<QueuedItem>, Error> {
                 self.shared.store.peek().await
             }
 
-            /// The first items in their order, up to so many; they stay in the queue. Each costs a request. Nodes that cannot be read are
-            /// left out.
+            /// Returns up to `count` items from the front of the queue, in order, without removing
+            /// them.
+            ///
+            /// Each item costs one request. Unreadable nodes are skipped.
             ///
             /// # Errors
             ///
-            /// As [`peek`](Self::peek).
+            /// See [`peek`](Self::peek).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
                 self.shared.store.peek_many(count).await
             }
 
-            /// How many items there are, with those that somebody is at work on.
+            /// Returns the number of items in the queue, including those being processed.
             ///
             /// # Errors
             ///
-            /// As [`peek`](Self::peek).
+            /// See [`peek`](Self::peek).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             #[doc(alias = "getLastMessageCount")]
             pub async fn len(&self) -> Result<u32, Error> {
                 self.shared.store.len().await
             }
 
-            /// Whether there is no item.
+            /// Returns `true` if the queue contains no items.
             ///
             /// # Errors
             ///
-            /// As [`peek`](Self::peek).
+            /// See [`peek`](Self::peek).
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn is_empty(&self) -> Result<bool, Error> {
                 Ok(self.len().await? == 0)
             }
 
-            /// Waits until everything is on the server that was put [in the background](Put::in_background) by this instance and its
-            /// clones, and all that their consumers have [acknowledged so](crate::Delivery::ack_in_background).
+            /// Waits for all pending background puts and acks to complete.
+            ///
+            /// This covers the [puts](Put::in_background) of this handle and its clones, and the
+            /// [acks](crate::Delivery::ack_in_background) of their consumers.
             ///
             /// # Errors
             ///
-            /// The latest failure that this handle has not reported yet. The items of a failed put
-            /// are lost; those of a failed ack are delivered again. Every failure is also a
-            /// [background error](Client::background_errors).
+            /// Returns the latest failure that this handle has not reported yet. The items of a
+            /// failed put are lost, and those of a failed ack are redelivered. Every failure is
+            /// also reported as a [background error](Client::background_errors).
             ///
-            /// Each clone reports a failure once, whichever clone caused it, and so do concurrent
-            /// calls on one handle. Give each task its own clone, and flush the one that it put
-            /// through. A new clone reports an earlier failure only if no other handle has reported
-            /// it.
+            /// Each clone reports a failure once, regardless of which clone caused it, and so does
+            /// each concurrent call on one handle. Give each task a separate clone, and flush the
+            /// clone that the task used for its puts. A new clone reports an earlier failure only
+            /// if no other handle has reported it.
             ///
             /// # Cancellation
             ///
-            /// Safe: the next call reports the failure.
+            /// Cancel safe. If the future is dropped, the next call reports the failure.
             #[doc(alias = "flushPuts")]
             pub async fn flush(&self) -> Result<(), Error> {
                 self.failures.report_after(self.shared.flush()).await
@@ -164,7 +177,9 @@ macro_rules! queue {
     };
 }
 
-/// Items in the order in which they were put. It uses the same nodes as Curator's `DistributedQueue`.
+/// A distributed FIFO work queue.
+///
+/// The node layout is compatible with Curator's `DistributedQueue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -179,11 +194,11 @@ macro_rules! queue {
 /// let mut consumer = jobs.consume();
 /// let job = consumer.next().await.ok_or("the client is closed")??;
 /// println!("{:?}", job.data());
-/// job.ack().await?; // else it is delivered again
+/// job.ack().await?; // without an ack, the item is redelivered
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance.
+/// Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
 pub struct DistributedQueue {
     shared: Arc<Shared>,
@@ -193,19 +208,21 @@ pub struct DistributedQueue {
 queue!(DistributedQueue, Kind::Plain);
 
 impl DistributedQueue {
-    /// Puts an item at the end.
+    /// Appends an item to the queue.
     pub fn put(&self, item: impl IntoData) -> Put<'_> {
         self.put_all([item])
     }
 
-    /// Puts items at the end, all of them in one transaction.
+    /// Appends several items to the queue in one transaction.
     #[doc(alias = "putMulti")]
     pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>) -> Put<'_> {
         self.put_with_prefix(Kind::Plain.item_prefix(), items)
     }
 }
 
-/// Items of which the most urgent come first. It uses the same nodes as Curator's `DistributedPriorityQueue`.
+/// A distributed work queue that delivers items in priority order, lowest number first.
+///
+/// The node layout is compatible with Curator's `DistributedPriorityQueue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -216,13 +233,13 @@ impl DistributedQueue {
 ///
 /// let jobs = DistributedPriorityQueue::new(&client, "/jobs")?;
 /// jobs.put("clean up", 10).await?;
-/// jobs.put("put out the fire", -1).await?;
+/// jobs.put("restart service", -1).await?;
 /// let first = jobs.peek().await?.ok_or("empty")?;
-/// assert_eq!(first.data, "put out the fire");
+/// assert_eq!(first.data, "restart service");
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance.
+/// Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
 pub struct DistributedPriorityQueue {
     shared: Arc<Shared>,
@@ -232,12 +249,14 @@ pub struct DistributedPriorityQueue {
 queue!(DistributedPriorityQueue, Kind::Priority);
 
 impl DistributedPriorityQueue {
-    /// Puts an item behind all of the same priority, and before all with a greater number.
+    /// Adds an item with the given priority.
+    ///
+    /// Lower numbers are delivered first. Items with equal priority are ordered by insertion.
     pub fn put(&self, item: impl IntoData, priority: i32) -> Put<'_> {
         self.put_all([item], priority)
     }
 
-    /// Puts items of one priority, all of them in one transaction.
+    /// Adds several items with the same priority in one transaction.
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
@@ -248,7 +267,9 @@ impl DistributedPriorityQueue {
     }
 }
 
-/// Items that are delivered from a certain time on. It uses the same nodes as Curator's `DistributedDelayQueue`.
+/// A distributed work queue that holds each item back until its due time.
+///
+/// The node layout is compatible with Curator's `DistributedDelayQueue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -270,9 +291,10 @@ impl DistributedPriorityQueue {
 /// # Ok(()) }
 /// ```
 ///
-/// The producer's clock says from when on, and the consumer's clock when that is: where they differ, items come so much sooner or later.
+/// The due time is computed from the producer's clock and compared with the consumer's clock. Any
+/// skew between the two makes items arrive early or late by that amount.
 ///
-/// A clone is the same instance.
+/// Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
 pub struct DistributedDelayQueue {
     shared: Arc<Shared>,
@@ -282,12 +304,12 @@ pub struct DistributedDelayQueue {
 queue!(DistributedDelayQueue, Kind::Delay);
 
 impl DistributedDelayQueue {
-    /// Puts an item that is delivered after this time.
+    /// Adds an item that becomes available after `delay`.
     pub fn put(&self, item: impl IntoData, delay: Duration) -> Put<'_> {
         self.put_all([item], delay)
     }
 
-    /// Puts items that are delivered after this time, all of them in one transaction.
+    /// Adds several items in one transaction, all of which become available after `delay`.
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
@@ -295,19 +317,21 @@ impl DistributedDelayQueue {
         delay: Duration,
     ) -> Put<'_> {
         let now = SystemTime::now();
-        // Beyond what a clock can show nobody waits for it.
+        // If the delay overflows `SystemTime`, use a due time in the far future.
         let due = now.checked_add(delay);
         let latest = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::from(u32::MAX) << 16);
         self.put_with_prefix(&names::delay_prefix(due.unwrap_or(latest)), items)
     }
 
-    /// Puts an item that is delivered from `due` on.
+    /// Adds an item that becomes available at `due`.
     pub fn put_at(&self, item: impl IntoData, due: SystemTime) -> Put<'_> {
         self.put_with_prefix(&names::delay_prefix(due), [item])
     }
 }
 
-/// Items with ids, by which they can be removed. It uses the same nodes as Curator's `DistributedIdQueue`.
+/// A distributed FIFO work queue whose items can be removed by id.
+///
+/// The node layout is compatible with Curator's `DistributedIdQueue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -323,7 +347,8 @@ impl DistributedDelayQueue {
 /// # Ok(()) }
 /// ```
 ///
-/// `/` and `|` become `_` in an id, as in Java. A clone is the same instance.
+/// As in Curator, `/` and `|` in an id are replaced with `_`. Clones refer to the same queue
+/// instance.
 #[derive(Clone, Debug)]
 pub struct DistributedIdQueue {
     shared: Arc<Shared>,
@@ -333,26 +358,31 @@ pub struct DistributedIdQueue {
 queue!(DistributedIdQueue, Kind::Id);
 
 impl DistributedIdQueue {
-    /// Puts an item at the end. Others may have the same id.
+    /// Appends an item with the given id. Ids do not have to be unique.
     pub fn put(&self, item: impl IntoData, id: &str) -> Put<'_> {
         self.put_all([item], id)
     }
 
-    /// Puts items with one id at the end, all of them in one transaction.
+    /// Appends several items with the same id in one transaction.
     #[doc(alias = "putMulti")]
     pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>, id: &str) -> Put<'_> {
         self.put_with_prefix(&names::id_prefix(id), items)
     }
 
-    /// Removes all items with this id, except those that somebody is at work on; returns how many there were.
+    /// Removes all items with the given id and returns the number removed.
+    ///
+    /// Items that a consumer has claimed are not removed.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request): some may be removed.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
+    ///
+    /// Some items may already have been removed when an error is returned.
     ///
     /// # Cancellation
     ///
-    /// Some may be removed.
+    /// If the future is dropped, some items may already have been removed.
     pub async fn remove(&self, id: &str) -> Result<u32, Error> {
         self.shared.store.remove(id).await
     }

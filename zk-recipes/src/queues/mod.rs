@@ -1,38 +1,42 @@
-//! Queues of work: items that some clients put and others take, on the same nodes as Java Curator.
+//! Distributed work queues that share their node layout with Curator.
 //!
-//! Each item is a persistent sequential node below the queue's path. The locks of this crate have queues too, of clients that wait; here
-//! the word means the items.
+//! Each item is a persistent sequential node under the queue's path. These queues are unrelated to
+//! the queues of waiting clients that the lock recipes use.
 //!
-//! | question | decided in | pure |
+//! | Module | Responsibility | I/O |
 //! |---|---|---|
-//! | What does the name of a node say: order, priority, id, time? | [`names`] | yes |
-//! | Which bytes are in it? | [`envelope`] | yes |
-//! | Which items does a consumer try to take next, and when? | [`backlog`] | yes |
-//! | How many does it take before they are asked for? | [`prefetch`] | yes |
-//! | In which order are items handed out that were claimed together? | [`reorder`] | yes |
-//! | Who has an item, and what becomes of it? | [`claim`] | |
-//! | How is a claim distinguished from a later one? | [`claim_nodes`] | |
-//! | Which `flush` reports a background failure? | [`failures`] | |
-//! | Where does the item of a cancelled `take` go? | [`removal`] | |
-//! | When does a consumer look at the queue? | [`consumer`] | |
-//! | Is there room, and is an item in the queue exactly once? | [`store`] | |
+//! | [`names`] | Encodes order, priority, id and due time in node names | no |
+//! | [`envelope`] | Encodes items as node data | no |
+//! | [`backlog`] | Selects which items a consumer tries to claim next, and when | no |
+//! | [`prefetch`] | Decides how many items to prefetch | no |
+//! | [`reorder`] | Restores queue order among concurrently claimed items | no |
+//! | [`claim`] | Claims, acknowledges and moves items | yes |
+//! | [`claim_nodes`] | Fences a claim against later claims on the same item | yes |
+//! | [`failures`] | Tracks which `flush` reports a background failure | no |
+//! | [`removal`] | Recovers the item of a canceled `take` | yes |
+//! | [`consumer`] | Runs the consumer's event loop | yes |
+//! | [`store`] | Enforces capacity and puts each item exactly once | yes |
 //!
-//! # How an item is taken
+//! # Claiming an item
 //!
-//! A consumer creates the ephemeral node `<lock path>/<item's name>`, the *claim*, and reads the item behind it. While that node is there no
-//! other consumer takes the item; it goes with the consumer's session. To acknowledge the item, one transaction deletes both nodes.
+//! A consumer creates the ephemeral node `<lock path>/<item name>`, called the *claim*, and then
+//! reads the item. The claim excludes other consumers and disappears when the consumer's session
+//! ends. Acknowledging the item deletes both nodes in one transaction.
+//!
 //! Invariants:
 //!
-//! * An item is handed out only after it was read under its claim, over the same connection.
-//! * Whatever changes an item is sent in the session that owns the claim, and in no other.
-//! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails
-//!   if the claim has been replaced by that of another consumer.
-//! * An item that nobody has is found by each consumer within [a second](consumer), also if an event was missed.
+//! * An item is delivered only if it was read after its claim was created, on the same connection.
+//! * Every request that modifies an item is sent in the session that owns the claim.
+//! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
+//!   another consumer's claim has replaced the original one.
+//! * Every consumer discovers an unclaimed item within [one second](consumer), even if it missed an
+//!   event.
 //!
-//! # What a put costs
+//! # Cost of a put
 //!
-//! The names of the items cannot tell who has made them, because Java programs would not take them. So each put writes a
-//! [receipt](crate::kit::commit_marker) in the same transaction, by which a lost answer is told from a lost request.
+//! Item names cannot identify their producer, because Curator's consumers would not accept such
+//! names. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
+//! transaction, which lets the producer distinguish a lost reply from a lost request.
 
 mod acks;
 mod backlog;

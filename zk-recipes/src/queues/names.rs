@@ -1,22 +1,24 @@
-//! The names of items, as Java Curator writes them, and what they say: who comes first, with which priority or id, and from when on.
+//! Curator-compatible item names, which encode order, priority, id and due time.
 //!
-//! Pure.
+//! Each name is a prefix followed by the ten-digit sequence number that the server appends. The
+//! prefix depends on the queue type:
 //!
-//! | queue | name, before the ten digits that a server appends |
-//! |---|---|
-//! | simple | `qn-` |
-//! | plain | `queue-` |
-//! | with priorities | `queue-1` (`queue-0` if the priority is negative) and the priority as eight hexadecimal digits |
-//! | with delays | `queue-\|`, the time in milliseconds since 1970 as hexadecimal digits, `\|` |
-//! | with ids | `queue-\|`, the id with `_` for `/` and `\|`, `\|` |
+//! * Simple: `qn-`.
+//! * Plain: `queue-`.
+//! * Priority: `queue-1` (`queue-0` if the priority is negative), then the priority as eight hex
+//!   digits.
+//! * Delay: `queue-|<due>|`, where the due time is in milliseconds since the Unix epoch, in hex.
+//! * Id: `queue-|<id>|`, with `/` and `|` in the id replaced by `_`.
 //!
-//! Whatever begins like an item is one. Java Curator puts an item back without its priority or time: that one comes first, for Java as here.
+//! Any child whose name starts with `queue-` (`qn-` in a simple queue) counts as an item. Curator
+//! requeues items without their priority or due time. Such items sort first, both in Curator and
+//! here.
 
 use std::time::{Duration, SystemTime};
 
 use crate::kit::sequence::Sequence;
 
-/// What the names of a queue's items say.
+/// The type of a queue, which determines the format of its item names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Simple,
@@ -27,7 +29,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// What all names of items begin with.
+    /// Returns the prefix shared by all item names.
     pub(super) fn item_prefix(self) -> &'static str {
         match self {
             Self::Simple => "qn-",
@@ -35,12 +37,12 @@ impl Kind {
         }
     }
 
-    /// Whether the items are wrapped as Curator does.
+    /// Returns `true` if node data is wrapped in Curator's `ItemSerializer` format.
     pub(super) fn has_envelope(self) -> bool {
         self != Self::Simple
     }
 
-    /// Where the child of this name has its place; `None` if it is no item.
+    /// Parses a child's name into its sort key, or returns `None` if the child is not an item.
     pub(super) fn parse_key(self, name: &str) -> Option<ItemKey> {
         let rest = name.strip_prefix(self.item_prefix())?;
         let sequence_number =
@@ -58,11 +60,11 @@ impl Kind {
     }
 }
 
-/// The number at the end of a name, and what stands before it.
+/// Splits a name into its prefix and its trailing sequence number.
 fn split_sequence(name: &str) -> Option<(&str, i64)> {
     let (prefix, digits) = name.split_at_checked(name.len().checked_sub(10)?)?;
     let number = Sequence::parse(digits)?;
-    // From the last number on the server counts no further, and the numbers tell no order.
+    // Once the server's counter is exhausted, sequence numbers no longer reflect creation order.
     let number = if number.is_ordered() {
         number.number()
     } else {
@@ -72,7 +74,7 @@ fn split_sequence(name: &str) -> Option<(&str, i64)> {
 }
 
 fn parse_priority(rest: &str) -> Option<i32> {
-    // A sign, eight digits, and the sequence number.
+    // The format is a sign digit, eight hex digits and the sequence number.
     let digits = rest.get(1..9).filter(|_| rest.len() >= 19)?;
     u32::from_str_radix(digits, 16).ok().map(u32::cast_signed)
 }
@@ -87,17 +89,19 @@ fn between_pipes(rest: &str) -> Option<&str> {
     Some(inside)
 }
 
-/// An item's place in its queue. The smaller one comes first.
+/// An item's sort key. Smaller keys are delivered first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ItemKey {
-    /// The priority, or the time; the same for all items elsewhere.
+    /// The priority or the due time in milliseconds. Zero in other queue types.
     pub(super) rank: i64,
     sequence_number: i64,
     pub(super) name: Box<str>,
 }
 
 impl ItemKey {
-    /// What a new node has to be called to come behind all others of the same kind.
+    /// Returns the name without its sequence number.
+    ///
+    /// A new node with this prefix sorts after all existing items of the same rank.
     pub(super) fn name_prefix(&self) -> &str {
         split_sequence(&self.name).map_or(&self.name, |(prefix, _)| prefix)
     }
@@ -112,7 +116,7 @@ impl ItemKey {
         rank.filter(|_| kind == Kind::Priority)
     }
 
-    /// From when on it may be taken.
+    /// Returns the due time of an item in a delay queue.
     pub(super) fn due(&self, kind: Kind) -> Option<SystemTime> {
         let since_epoch = u64::try_from(self.rank).ok()?;
         let due = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(since_epoch));
@@ -120,19 +124,19 @@ impl ItemKey {
     }
 }
 
-/// The name of a new item with this priority, without its number.
+/// Returns the name prefix for an item with this priority.
 pub(super) fn priority_prefix(priority: i32) -> String {
     let sign = u8::from(priority >= 0);
     format!("queue-{sign}{:08X}", priority.cast_unsigned())
 }
 
-/// The name of a new item that may be taken from `due` on, without its number.
+/// Returns the name prefix for an item that becomes available at `due`.
 pub(super) fn delay_prefix(due: SystemTime) -> String {
     let since_epoch = due.duration_since(SystemTime::UNIX_EPOCH);
     format!("queue-|{:08X}|", to_millis(since_epoch.unwrap_or_default()))
 }
 
-/// The name of a new item with this id, without its number.
+/// Returns the name prefix for an item with this id.
 pub(super) fn id_prefix(id: &str) -> String {
     format!("queue-|{}|", id.replace(['/', '|'], "_"))
 }
@@ -146,10 +150,10 @@ mod tests {
     use super::*;
 
     fn key(kind: Kind, name: &str) -> ItemKey {
-        kind.parse_key(name).expect("an item")
+        kind.parse_key(name).expect("the name has the item prefix")
     }
 
-    /// As Curator 5.4 has written them.
+    /// The expected names were written by Curator 5.4.
     #[test]
     fn item_names_match_curator() {
         assert_eq!(priority_prefix(100), "queue-100000064");
@@ -192,7 +196,7 @@ mod tests {
 
     #[test]
     fn item_order_matches_curator() {
-        // Lower numbers first; of equal ones the older first; one that Java has put back before all.
+        // Items requeued by Curator come first. The rest sort by priority, then by age.
         let by_priority = [
             "queue-0000000009",
             "queue-0FFFFFFFF0000000001",
@@ -203,7 +207,7 @@ mod tests {
         let mut shuffled = by_priority;
         shuffled.reverse();
         assert_eq!(sorted(Kind::Priority, &shuffled), by_priority);
-        // A later time can have fewer digits and a smaller number.
+        // Items sort numerically by due time, regardless of digit count or sequence number.
         let by_time = [
             "queue-0000000009",
             "queue-|FFFFFFFF|0000000005",
@@ -229,7 +233,8 @@ mod tests {
             assert_eq!(Kind::Plain.parse_key(name), None, "{name}");
         }
         assert_eq!(Kind::Simple.parse_key("queue-0000000001"), None);
-        // Whatever begins like one is taken, as by Java: it must not lie there for ever.
+        // As in Curator, any name with the item prefix is consumed, so that it does not stay in the
+        // queue forever.
         for name in [
             "queue-",
             "queue-x",

@@ -1,32 +1,33 @@
-//! How many items a consumer takes before they are asked for.
+//! Adaptive sizing of a consumer's prefetch.
 //!
-//! Pure. An item that is worked on for long must not keep others from consumers that have nothing to do, so nothing is taken ahead then.
-//! Where each item takes a moment only, the next ones are there already when they are asked for.
+//! When items are processed quickly, prefetching hides the round trip to the server. When
+//! processing is slow, nothing is prefetched, so that a busy consumer does not withhold items from
+//! idle ones.
 
 use std::time::Duration;
 
-/// What was taken ahead is worked on within about this time.
+/// The prefetch is sized to cover about this much processing time.
 const PREFETCH_WINDOW: Duration = Duration::from_millis(20);
-/// How many items are taken ahead at most.
 const MAX_PREFETCH_ITEMS: usize = 64;
 
-/// Follows how long the user takes for an item.
+/// An estimator that derives the prefetch size from the application's processing time per item.
 #[derive(Debug, Default)]
 pub(super) struct PrefetchEstimator {
-    /// When the last item was handed out, until the next one is asked for.
+    /// When the last item was delivered. Cleared when the next item is requested.
     delivered_at: Option<Duration>,
-    /// The mean, in which the last ones count most; `None` before the first.
+    /// An exponentially weighted moving average, or `None` before the first sample.
     mean_processing_time: Option<Duration>,
 }
 
 impl PrefetchEstimator {
-    /// The next item is asked for.
+    /// Records a request for the next item, which ends the processing time of the previous one.
     pub(super) fn on_requested(&mut self, now: Duration) {
         let Some(delivered_at) = self.delivered_at.take() else {
             return;
         };
         let elapsed = now.saturating_sub(delivered_at);
-        // A long one counts at once, or it would keep others waiting.
+        // Adopt a slow sample immediately, so that prefetched items are not withheld from other
+        // consumers.
         self.mean_processing_time = Some(match self.mean_processing_time {
             Some(mean) if elapsed < mean => (mean * 3 + elapsed) / 4,
             _ => elapsed,
@@ -37,7 +38,7 @@ impl PrefetchEstimator {
         self.delivered_at = Some(now);
     }
 
-    /// How many to have at hand.
+    /// Returns the number of items to keep prefetched.
     pub(super) fn target(&self) -> usize {
         let Some(mean) = self.mean_processing_time else {
             return 0;

@@ -1,4 +1,4 @@
-//! Where claimed items lie until they are asked for: between a consumer's user and its task.
+//! The buffer that holds claimed items until the application requests them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,17 +14,16 @@ use super::prefetch::PrefetchEstimator;
 use crate::error::Error;
 use crate::kit::attempt_error::AttemptError;
 
-/// After which time items are given back that were claimed ahead and are not asked for.
+/// How long prefetched items may go unrequested before they are released.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Between the user and the task.
+/// The state shared between a consumer and its background task.
 #[derive(Debug)]
 pub(super) struct PrefetchBuffer {
     started: Instant,
     state: Mutex<State>,
-    /// Wakes the task.
     pub(super) wake_task: Notify,
-    /// Wakes it from what it waits for without a limit.
+    /// Notified when the consumer is closed, to interrupt the task's unbounded waits.
     closed: Notify,
     /// Notified when a caller starts to wait, and when the consumer is closed.
     polled: Notify,
@@ -35,17 +34,17 @@ pub(super) struct State {
     ready: BTreeMap<(ItemKey, usize), Delivery>,
     errors: VecDeque<Error>,
     estimator: PrefetchEstimator,
-    /// Waits for an item.
+    /// The waker of the caller that is waiting for an item.
     pub(super) waiter: Option<Waker>,
-    /// When the user was here last.
+    /// When the consumer was last polled.
     last_poll: Duration,
-    /// When an item was put on the shelf last.
+    /// When items were last added to the buffer.
     last_push: Duration,
-    /// No more items are to be taken.
+    /// Whether the task must stop claiming items.
     pub(super) is_closed: bool,
-    /// There is no consumer any more.
+    /// Whether the `QueueConsumer` has been dropped.
     pub(super) is_dropped: bool,
-    /// There is no task any more.
+    /// Whether the task has left its claim loop, so that no more items will arrive.
     has_task_exited: bool,
 }
 
@@ -68,7 +67,8 @@ impl PrefetchBuffer {
         self.polled.notify_waiters();
     }
 
-    /// Once the task has stopped, takes the errors and the items that are no longer in the queue.
+    /// Waits for the task to stop, then takes the errors and the items that were already deleted
+    /// from the queue.
     pub(super) fn poll_leftovers(&self, cx: &Context<'_>) -> Poll<Vec<Result<Delivery, Error>>> {
         let mut state = self.state();
         if !state.has_task_exited {
@@ -82,8 +82,9 @@ impl PrefetchBuffer {
         Poll::Ready(errors.chain(removed.map(Ok)).collect())
     }
 
-    /// Checks that a caller is still waiting, by waking it and waiting for it to poll again. A
-    /// stream has no other way to notice that a call was cancelled.
+    /// Checks that a caller is still waiting, by waking it and waiting for it to poll again.
+    ///
+    /// A stream has no other way to detect that a call was canceled.
     pub(super) async fn has_waiting_caller(&self) -> bool {
         let polled = self.polled.notified();
         self.state().wake();
@@ -96,7 +97,7 @@ impl PrefetchBuffer {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // No step of a change can panic.
+        // Updates to the state cannot panic midway, so poisoning is safe to ignore.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -104,7 +105,9 @@ impl PrefetchBuffer {
         self.started.elapsed()
     }
 
-    /// Runs what may be dropped at any time, for as long as there is a consumer: without a server it may never end.
+    /// Runs `work` until it completes or the consumer is closed.
+    ///
+    /// Use this for work that could wait forever while disconnected. `work` must be cancel safe.
     pub(super) async fn unless_closed<T>(
         &self,
         work: impl Future<Output = T>,
@@ -129,7 +132,8 @@ impl PrefetchBuffer {
             return Poll::Ready(Some(Err(error)));
         }
         while let Some((_, delivery)) = state.ready.pop_first() {
-            // Claimed ahead in a session that is over: others may have it.
+            // The item was prefetched in a session that has ended, so another consumer may have
+            // claimed it.
             if delivery.has_session_ended() {
                 continue;
             }
@@ -160,7 +164,7 @@ impl PrefetchBuffer {
         state.wake();
     }
 
-    /// Takes what is on the shelf off it.
+    /// Removes and returns all buffered items.
     pub(super) fn drain(&self) -> Vec<Delivery> {
         std::mem::take(&mut self.state().ready)
             .into_values()
@@ -178,14 +182,16 @@ impl PrefetchBuffer {
         state.wake();
     }
 
-    /// Gives back what nobody asks for; returns after which time to look again.
+    /// Releases all buffered items after [`IDLE_TIMEOUT`] of inactivity, and returns the time until
+    /// the next check.
     pub(super) fn release_idle(&self) -> Option<Duration> {
         let now = self.now();
         let state = self.state();
         if state.ready.is_empty() {
             return None;
         }
-        // Whoever waited for long has not come yet for what was laid there just now.
+        // Count from the last push too, so that a caller that has been waiting a long time gets a
+        // chance to receive a newly added item.
         let idle = now.saturating_sub(state.last_poll.max(state.last_push));
         drop(state);
         let remaining = IDLE_TIMEOUT.saturating_sub(idle);
@@ -196,7 +202,7 @@ impl PrefetchBuffer {
         Some(remaining)
     }
 
-    /// Whether somebody waits for items, or was here just now.
+    /// Returns `true` if a caller is waiting for an item or has polled recently.
     pub(super) fn has_demand(&self) -> bool {
         let now = self.now();
         let state = self.state();
@@ -211,12 +217,12 @@ impl State {
         }
     }
 
-    /// Whether the user was here so lately that he is likely to come for more.
+    /// Returns `true` if the last poll was recent enough that another is likely.
     fn is_recently_polled(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_poll) < IDLE_TIMEOUT
     }
 
-    /// How many items to claim now.
+    /// Returns the number of items to claim now.
     pub(super) fn demand(&self, now: Duration) -> usize {
         if self.is_closed {
             return 0;
@@ -233,7 +239,7 @@ impl State {
     }
 }
 
-/// Says that there is no task any more, also when its runtime ends.
+/// A guard that marks the task as exited on drop, including when the runtime shuts down.
 pub(super) struct TaskExitGuard(pub(super) Arc<PrefetchBuffer>);
 
 impl Drop for TaskExitGuard {

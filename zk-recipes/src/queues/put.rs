@@ -1,6 +1,7 @@
-//! `Put`: how items get into a queue, with or without waiting for each.
+//! Foreground and background puts.
 //!
-//! Without waiting they go to a task, which puts many in one transaction, in their order.
+//! Background puts are handed to a task that batches them into transactions, preserving their
+//! order.
 
 use std::fmt;
 use std::pin::Pin;
@@ -13,14 +14,14 @@ use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
 use crate::kit::node::MAX_DATA_BYTES;
 
-/// How many bytes may wait to be put in the background.
+/// The capacity of the buffer for background puts.
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
-/// How many items the background puts in one transaction.
+/// The limit on items per transaction when batching background puts.
 const MAX_BATCH_ITEMS: usize = 256;
 
-/// Puts items into a queue. From the `put` methods.
+/// A request to add items to a queue, returned by the `put` methods.
 ///
-/// Awaited, it returns when the items are on the server, all of them or none:
+/// Awaiting it adds the items atomically and completes once the server has committed them:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -31,10 +32,10 @@ const MAX_BATCH_ITEMS: usize = 256;
 ///
 /// let jobs = DistributedQueue::new(&client, "/jobs")?;
 /// jobs.put("resize 17.png").await?;
-/// // Both, in one transaction.
+/// // Add both items in one transaction.
 /// jobs.put_all(["resize 18.png", "resize 19.png"]).await?;
 ///
-/// // Without waiting for each: many items share a transaction.
+/// // Background puts return early and are batched into transactions.
 /// for number in 20..100 {
 ///     jobs.put(format!("resize {number}.png")).in_background().await?;
 /// }
@@ -42,7 +43,7 @@ const MAX_BATCH_ITEMS: usize = 256;
 /// assert_eq!(jobs.len().await?, 83);
 /// # Ok(()) }
 /// ```
-#[must_use = "nothing is put until it is awaited"]
+#[must_use = "a put does nothing unless awaited"]
 pub struct Put<'q> {
     queue: &'q Shared,
     items: Vec<NewItem>,
@@ -53,32 +54,40 @@ impl<'q> Put<'q> {
         Self { queue, items }
     }
 
-    /// Puts the items. It waits while the queue is full, and through lost connections.
+    /// Adds the items to the queue and waits for the server to commit them.
+    ///
+    /// This waits while the queue is full, and retries after a connection loss.
     ///
     /// # Errors
     ///
-    /// [`TooLarge`](ErrorKind::TooLarge) and [`TooManyItems`](ErrorKind::TooManyItems): nothing was sent. [`Closed`](ErrorKind::Closed).
-    /// [`Request`](ErrorKind::Request): a server refuses them; or the session ended while the answer was on its way, which is the only case
-    /// in which it is not known whether they are in the queue (see [`outcome`](zk_client::Error::outcome)).
+    /// * [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](ErrorKind::TooManyItems) if the
+    ///   items exceed the size limit or the queue's capacity. No request was sent.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the items, or if the session ended
+    ///   while the request was in flight. The latter is the only case in which it is unknown
+    ///   whether the items were added; see [`outcome`](zk_client::Error::outcome).
     ///
     /// # Cancellation
     ///
-    /// Unknown outcome: the items may be in the queue, all of them.
+    /// If the future is dropped, the outcome is unknown: either all items were added or none were.
     pub async fn send(self) -> Result<(), Error> {
         self.queue.store.put(&self.items).await
     }
 
-    /// Returns as soon as there is room for the items in a buffer of 8 MiB, from which a task puts them, many in one transaction, in
-    /// their order. `flush` of the queue waits until they are on the server, and tells if some could not be put. What is in the buffer is lost
-    /// if the process ends.
+    /// Buffers the items to be added in the background.
+    ///
+    /// This returns as soon as the items fit into an 8 MiB buffer. A background task sends them in
+    /// order, batching many items into each transaction. The queue's `flush` method waits until
+    /// they are committed and reports failures. Buffered items are lost if the process exits.
     ///
     /// # Errors
     ///
-    /// [`TooLarge`](ErrorKind::TooLarge) and [`TooManyItems`](ErrorKind::TooManyItems).
+    /// Returns [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](ErrorKind::TooManyItems) if
+    /// the items exceed the size limit or the queue's capacity.
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is put.
+    /// Cancel safe. If the future is dropped, no items are added.
     #[doc(alias("putInBackground", "setPutInBackground"))]
     pub async fn in_background(self) -> Result<(), Error> {
         self.queue.put_in_background(self.items).await
@@ -103,24 +112,24 @@ impl fmt::Debug for Put<'_> {
     }
 }
 
-/// A queue as its user has it. Clones share it.
+/// The state shared by all clones of a queue handle.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) store: Arc<ItemStore>,
     background: OnceLock<BackgroundPuts>,
 }
 
-/// Puts what nobody waits for, many items in one transaction.
+/// A handle to the task that batches background puts.
 #[derive(Debug)]
 struct BackgroundPuts {
     commands: mpsc::UnboundedSender<Command>,
-    /// A permit for each byte that may wait.
+    /// One permit per byte of buffer space, to apply backpressure.
     buffer_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
 enum Command {
-    /// With the room that it needs.
+    /// The items to add, and the permit for the buffer space that they occupy.
     Put(Vec<NewItem>, OwnedSemaphorePermit),
     Flush(oneshot::Sender<()>),
 }
@@ -136,7 +145,7 @@ impl Shared {
     fn background(&self) -> &BackgroundPuts {
         self.background.get_or_init(|| {
             let (commands, receiver) = mpsc::unbounded_channel();
-            // It ends when the last clone is gone and all is put.
+            // The task exits once the last queue handle is dropped and the buffer is drained.
             tokio::spawn(run_background_puts(Arc::clone(&self.store), receiver));
             BackgroundPuts {
                 commands,
@@ -156,7 +165,7 @@ impl Shared {
         let permit = Arc::clone(&background.buffer_permits)
             .acquire_many_owned(size)
             .await;
-        let permit = permit.expect("it is never closed");
+        let permit = permit.expect("the semaphore is never closed");
         let command = Command::Put(items, permit);
         background
             .commands
@@ -177,7 +186,7 @@ impl Shared {
     }
 }
 
-/// The task of the background.
+/// Batches buffered puts into transactions until the command channel closes.
 async fn run_background_puts(
     store: Arc<ItemStore>,
     mut commands: mpsc::UnboundedReceiver<Command>,
@@ -193,13 +202,14 @@ async fn run_background_puts(
         };
         let (first, permit) = match command {
             Command::Flush(reply) => {
-                // Whoever asked may have gone.
+                // The caller of `flush` may have been canceled.
                 let _ = reply.send(());
                 continue;
             }
             Command::Put(first, permit) => (first, permit),
         };
-        // As many as there is room for: all of them at once may never have any.
+        // Wait for capacity for the first put only, then add as many as fit. The queue may never
+        // have room for all buffered puts at once.
         let capacity = store.wait_for_capacity(first.len()).await;
         let mut batch = Batch::new(&store, first);
         let mut permits = vec![permit];
@@ -220,7 +230,7 @@ async fn run_background_puts(
             Err(error) => Err(error),
         };
         if let Err(error) = put {
-            let context = "items are lost that were put in the background";
+            let context = "background put failed; its queue items are lost";
             store.client.report_background_error(context, error.clone());
             store.failures.record(error);
         }
@@ -228,10 +238,10 @@ async fn run_background_puts(
     }
 }
 
-/// Puts that share a transaction.
+/// A group of puts that are committed in one transaction.
 struct Batch {
     items: Vec<NewItem>,
-    /// How many items each put has.
+    /// The number of items in each put.
     put_sizes: Vec<usize>,
     bytes: usize,
 }
@@ -257,7 +267,7 @@ impl Batch {
         self.items.extend_from_slice(more);
     }
 
-    /// An error is that of the first put that has failed.
+    /// Commits the batch. If any put fails, returns the first error.
     async fn put(self, store: &ItemStore) -> Result<(), Error> {
         let put = store.put_ignoring_capacity(&self.items).await;
         let is_rejected = |error: &Error| {
@@ -267,7 +277,7 @@ impl Batch {
         if self.put_sizes.len() == 1 || !put.as_ref().is_err_and(is_rejected) {
             return put;
         }
-        // One that is refused takes no other with it.
+        // Retry the puts individually, so that a rejected put does not fail the others.
         let (mut rest, mut result) = (&self.items[..], Ok(()));
         for count in self.put_sizes {
             let (put, others) = rest.split_at(count);

@@ -1,7 +1,7 @@
-//! Removals from a `SimpleDistributedQueue` that outlive a cancelled caller.
+//! Cancel-safe removal of items from a `SimpleDistributedQueue`.
 //!
 //! The delete runs in a task. Its item goes to the caller, or to the next call if the caller is
-//! cancelled, or back into the queue if the queue's last handle is dropped.
+//! canceled, or back into the queue if the queue's last handle is dropped.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,13 +14,14 @@ use super::names::Kind;
 use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
 
-/// The item; `None` if another client removed it first.
+/// The removed item, or `None` if another client removed it first.
 type RemovalResult = Result<Option<Bytes>, Error>;
 
-/// Whichever side takes the outcome out of the mutex is responsible for it.
+/// The receiver for a removal's result. The side that takes the result out of the mutex must handle
+/// it.
 type Receiver = watch::Receiver<Mutex<Option<RemovalResult>>>;
 
-/// The removals of cancelled calls, oldest first.
+/// The removals abandoned by canceled calls, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     abandoned: Mutex<VecDeque<Receiver>>,
@@ -35,7 +36,7 @@ pub(super) struct Removal<'q> {
 }
 
 impl Removals {
-    /// Starts to delete this version of `item_path`, which holds `data`.
+    /// Spawns a task that deletes `item_path` at `version`. `data` is the node's payload.
     pub(super) fn start(
         &self,
         store: &Arc<ItemStore>,
@@ -58,7 +59,7 @@ impl Removals {
             if let Some(result) = unclaimed
                 && let Err(error) = put_back(&store, result).await
             {
-                let context = "the item of a cancelled take may be lost";
+                let context = "failed to recover the queue item of a canceled take; it may be lost";
                 store.client.report_background_error(context, error);
             }
         });
@@ -79,9 +80,12 @@ impl Removals {
 }
 
 impl Removal<'_> {
-    /// Waits for the delete. `path` is the queue's.
+    /// Waits for the delete to complete. `path` is the queue's path, used in errors.
     pub(super) async fn finish(mut self, path: &str) -> RemovalResult {
-        let receiver = self.receiver.as_mut().expect("only this method takes it");
+        let receiver = self
+            .receiver
+            .as_mut()
+            .expect("the receiver is present until `finish` or `drop` takes it");
         // An error means that the task's runtime has shut down, and there is no outcome.
         let _ = receiver.changed().await;
         let result = lock(&receiver.borrow()).take();

@@ -1,15 +1,17 @@
-//! What a consumer has claimed together is handed out in the order of the queue, whichever answer comes first.
+//! Reordering of concurrently claimed items into queue order.
 //!
-//! Answers to one connection come in the order of the requests, but those who wait for them run on several threads.
+//! Replies on a connection arrive in request order, but the tasks that await them run on different
+//! threads and can finish in any order.
 
 use std::collections::BTreeMap;
 
 use super::names::ItemKey;
 
-/// The attempts that were begun together, and what they have brought as long as it has to wait for an earlier one.
+/// A buffer that holds the results of concurrent claim attempts until all earlier attempts
+/// complete.
 #[derive(Debug)]
 pub(super) struct ReorderBuffer<T> {
-    /// `None` until the answer is there.
+    /// The items from each attempt, or `None` while it is in flight.
     attempts: BTreeMap<ItemKey, Option<Vec<T>>>,
 }
 
@@ -20,7 +22,8 @@ impl<T> ReorderBuffer<T> {
         }
     }
 
-    /// An attempt has ended, and has brought this or nothing. Returns what waits for no other attempt any more.
+    /// Records the items from a completed attempt, and returns those that no earlier attempt still
+    /// blocks.
     pub(super) fn complete(&mut self, key: &ItemKey, items: Vec<T>) -> Vec<T> {
         if let Some(attempt) = self.attempts.get_mut(key) {
             *attempt = Some(items);
@@ -55,7 +58,7 @@ mod tests {
         assert_eq!(attempts.complete(&keys[2], vec!["2"]), [""; 0]);
         assert_eq!(attempts.complete(&keys[0], vec!["0a", "0b"]), ["0a", "0b"]);
         assert_eq!(attempts.complete(&keys[4], vec!["4"]), [""; 0]);
-        // Another consumer has this one.
+        // Another consumer claimed this item, so the attempt yields nothing.
         assert_eq!(attempts.complete(&keys[1], vec![]), ["2"]);
         assert_eq!(attempts.complete(&keys[3], vec!["3"]), ["3", "4"]);
     }

@@ -1,7 +1,8 @@
-//! `QueueSharder`: one queue made of several, for more items than one path can have.
+//! `QueueSharder`: a queue split into shards, for more items than a single path can hold.
 //!
-//! Each child of the path is a queue, a *shard*. A task knows them and counts their items from time to time. One of all sharders of a path,
-//! the one that leads, makes a new shard when all are full.
+//! Each child of the path is a separate queue, called a *shard*. A background task tracks the
+//! shards and periodically counts their items. The sharders of a path elect a leader, which creates
+//! a new shard when all shards are full.
 
 use std::fmt;
 use std::pin::Pin;
@@ -23,11 +24,14 @@ use crate::kit::children::child_path;
 use crate::kit::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 
-/// Several queues of one kind that are used as one. It uses the same nodes as Curator's `QueueSharder`.
+/// A set of queues of the same type that are used as a single queue.
 ///
-/// A server answers with the names of all items of a queue at once. Java clients take 1 MB of them by default, which is some 50,000 names, and
-/// this one [64 MiB](zk_client::ClientBuilder::max_reply_bytes). A queue that may grow beyond that needs shards, or
-/// [`max_items`](QueueBuilder::max_items): nobody could consume it any more.
+/// Uses the same node layout as Curator's `QueueSharder`.
+///
+/// Listing a queue returns the names of all its items in a single reply. By default, Java clients
+/// accept replies of up to 1 MB (about 50,000 names) and this client accepts [64
+/// MiB](zk_client::ClientBuilder::max_reply_bytes). A queue that grows past this limit can no
+/// longer be consumed, so either shard it or bound it with [`max_items`](QueueBuilder::max_items).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -39,17 +43,19 @@ use crate::leader::LeaderLatch;
 /// let jobs = QueueSharder::<DistributedQueue>::builder(&client, "/jobs").start()?;
 /// jobs.queue().await?.put("17.png").await?;
 ///
-/// let mut consumer = jobs.consume(); // of all shards
+/// let mut consumer = jobs.consume(); // consumes from all shards
 /// let job = consumer.next().await.ok_or("the client is closed")??;
 /// job.ack().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// Each child of the path is a shard, except those that lead to the paths of the leader and of the claims. There is no order between the
-/// shards. Java programs must use `<path>-locks/<shard>` as the `lockPath` of each queue, and
-/// `<path>-leader` as the path of the leader, unless the [builder](Self::builder) says otherwise.
+/// Every child of the path is a shard, unless the leader, lock or dead-letter path is at or below
+/// that child. Items are not ordered across shards. To share the queue, Java programs must use
+/// `<path>-locks/<shard>` as each queue's `lockPath` and `<path>-leader` as the leader path, or the
+/// paths set on the [builder](Self::builder).
 ///
-/// A clone is the same instance. When the last one is dropped, the task ends; consumers and queues go on.
+/// Clones share one background task, which stops when the last clone is dropped. Existing consumers
+/// and queues keep working.
 pub struct QueueSharder<Q> {
     shared: Arc<SharderInner<Q>>,
 }
@@ -58,22 +64,22 @@ struct SharderInner<Q> {
     path: ZPathBuf,
     shards: watch::Receiver<Shards<Q>>,
     threshold: u32,
-    /// The task ends with it.
+    /// Stops the background task when dropped.
     _shutdown_guard: watch::Receiver<()>,
 }
 
-/// What the task knows.
+/// The state published by the background task.
 #[derive(Clone)]
 struct Shards<Q> {
     list: Vec<Shard<Q>>,
-    /// Why no more is known.
+    /// The error from the last refresh, if it failed.
     error: Option<Error>,
 }
 
 #[derive(Clone)]
 struct Shard<Q> {
     queue: Q,
-    /// How many items it had when they were counted last.
+    /// The number of items at the last refresh.
     item_count: u32,
 }
 
@@ -93,9 +99,12 @@ impl<Q> fmt::Debug for QueueSharder<Q> {
     }
 }
 
-#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's queue types can be sharded"
+)]
 impl<Q: Queue> QueueSharder<Q> {
-    /// For the queues below this path.
+    /// Returns a builder for a sharder whose shards are the children of `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueSharderBuilder<Q> {
         let path = path.into_path();
         QueueSharderBuilder {
@@ -110,20 +119,25 @@ impl<Q: Queue> QueueSharder<Q> {
         }
     }
 
-    /// The path below which the shards are.
+    /// Returns the parent path of the shards.
     pub fn path(&self) -> ZPath<'_> {
         self.shared.path.as_path()
     }
 
-    /// A shard to put items into: any of those that are not full, or any if all are. Ask again now and then.
+    /// Returns a shard to put items into.
+    ///
+    /// Picks a random shard that is not full, or any shard if all are full. Call this again
+    /// periodically, because shards fill up.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed). [`Request`](ErrorKind::Request): no shard is known yet, and a server refuses to tell or to make one.
+    /// * [`Request`](ErrorKind::Request) if no shard is known yet and the server rejected the
+    ///   request to list the shards or create one.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "getQueue")]
     pub async fn queue(&self) -> Result<Q, Error> {
         let mut shards = self.shared.shards.clone();
@@ -134,11 +148,14 @@ impl<Q: Queue> QueueSharder<Q> {
         let random = fastrand::u32(..) as usize;
         match choose(&shards.list, self.shared.threshold, random) {
             Some(shard) => Ok(shard.queue.clone()),
-            None => Err(shards.error.clone().expect("there is one, or an error")),
+            None => Err(shards
+                .error
+                .clone()
+                .expect("`wait_for` returned, so an empty shard list comes with an error")),
         }
     }
 
-    /// All shards that are known.
+    /// Returns all currently known shards.
     #[doc(alias("getQueuePaths", "getShardQty"))]
     pub fn queues(&self) -> Vec<Q> {
         let shards = self.shared.shards.borrow();
@@ -149,11 +166,11 @@ impl<Q: Queue> QueueSharder<Q> {
             .collect()
     }
 
-    /// Begins to take the items of all shards, also of those that are made later.
+    /// Starts consuming items from all shards, including shards created later.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the time driver enabled.
     pub fn consume(&self) -> ShardedConsumer<Q> {
         let mut shards = self.shared.shards.clone();
         shards.mark_changed();
@@ -166,7 +183,7 @@ impl<Q: Queue> QueueSharder<Q> {
     }
 }
 
-/// Any of those that have room, or any if none has.
+/// Picks a shard below `threshold`, or any shard if all are full.
 fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shard<Q>> {
     let non_full: Vec<_> = shards
         .iter()
@@ -178,7 +195,7 @@ fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shar
     Some(non_full[random % non_full.len()])
 }
 
-/// Options of a [`QueueSharder`].
+/// A builder for a [`QueueSharder`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it is started"]
 #[doc(alias = "QueueSharderPolicies")]
@@ -193,51 +210,58 @@ pub struct QueueSharderBuilder<Q> {
     queue: std::marker::PhantomData<fn() -> Q>,
 }
 
-#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's queue types can be sharded"
+)]
 impl<Q: Queue> QueueSharderBuilder<Q> {
-    /// The path of which each shard's [`lock_path`](QueueBuilder::lock_path) is a child; `<path>-locks` by default.
+    /// Sets the parent path of each shard's [`lock_path`](QueueBuilder::lock_path). Defaults to
+    /// `<path>-locks`.
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = path.into();
         self
     }
 
-    /// Where the sharders elect the one that makes new shards; `<path>-leader` by default.
+    /// Sets the path of the leader election that decides which sharder creates new shards. Defaults
+    /// to `<path>-leader`.
     #[doc(alias = "leaderPath")]
     pub fn leader_path(mut self, path: impl Into<String>) -> Self {
         self.leader_path = path.into();
         self
     }
 
-    /// With how many items a shard is full; 10,000 by default. When all are, a new one is made.
+    /// Sets the number of items at which a shard counts as full. Defaults to 10,000.
+    ///
+    /// A new shard is created when all shards are full.
     #[doc(alias = "newQueueThreshold")]
     pub fn threshold(mut self, items: u32) -> Self {
         self.threshold = items;
         self
     }
 
-    /// How many shards there are at most; 10 by default.
+    /// Sets the maximum number of shards. Defaults to 10.
     #[doc(alias = "maxQueues")]
     pub fn max_queues(mut self, queues: usize) -> Self {
         self.max_queues = queues;
         self
     }
 
-    /// How often the items are counted; every 30 seconds by default.
+    /// Sets how often the items in each shard are counted. Defaults to 30 seconds.
     #[doc(alias = "thresholdCheckMs")]
     pub fn interval(mut self, interval: Duration) -> Self {
         self.interval = interval;
         self
     }
 
-    /// Begins to follow the shards. The first one is made if there is none.
+    /// Starts the sharder, which creates the first shard if none exists.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): a path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if one of the paths is malformed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the time driver enabled.
     pub fn start(self) -> Result<QueueSharder<Q>, Error> {
         let path = ZPathBuf::new(&self.path);
         let path = path.map_err(|error| Error::new(&*self.path, ErrorKind::BadPath(error)))?;
@@ -274,7 +298,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     }
 }
 
-/// The task.
+/// The background task that tracks the shards and creates new ones.
 struct SharderTask<Q> {
     client: Client,
     path: ZPathBuf,
@@ -292,7 +316,7 @@ impl<Q: Queue> SharderTask<Q> {
                     let is_closed =
                         matches!(AttemptError::from(error.clone()), AttemptError::Closed);
                     let error = Error::from_client(&self.path, error);
-                    let context = "the shards of a queue are not known";
+                    let context = "failed to refresh the list of queue shards";
                     self.client.report_background_error(context, error.clone());
                     self.shards_tx
                         .send_modify(|shards| shards.error = Some(error));
@@ -316,7 +340,7 @@ impl<Q: Queue> SharderTask<Q> {
         }
     }
 
-    /// Lists the shards, counts their items, and makes one if it has to.
+    /// Lists the shards, counts their items, and creates a new shard if needed.
     async fn refresh(&self) -> Result<OneshotWatch, zk_client::Error> {
         let (names, changed) = loop {
             match self.client.get_children(&self.path).watch().send().await {
@@ -346,7 +370,7 @@ impl<Q: Queue> SharderTask<Q> {
                     .lock_path(lock_path)
                     .dead_letter_path(dead_letter_path(&self.path))
                     .build()
-                    .expect("a child of a path"),
+                    .expect("shard paths are children of validated paths"),
             };
             let item_count = stat.num_children.try_into().unwrap_or_default();
             shards.push(Shard { queue, item_count });
@@ -358,7 +382,12 @@ impl<Q: Queue> SharderTask<Q> {
             if shards.len() < self.options.max_queues {
                 self.create_shard().await?;
             } else {
-                tracing::warn!(path = %self.path, queues = shards.len(), "all shards are full, and there may be no more");
+                tracing::warn!(
+                    path = %self.path,
+                    shards = shards.len(),
+                    threshold = self.options.threshold,
+                    "all queue shards are full; cannot add another because max_queues is reached"
+                );
             }
         }
         let error = None;
@@ -369,7 +398,7 @@ impl<Q: Queue> SharderTask<Q> {
         Ok(changed)
     }
 
-    /// Whether a child of the path is a shard: all are, but those that lead to claims, to the leader, or to what was set aside.
+    /// Returns `true` unless the lock, leader or dead-letter path is at or below the child `name`.
     fn is_shard(&self, name: &str) -> bool {
         let shard = child_path(self.path.as_path(), name);
         let is_ancestor_or_self = |path: &str| {
@@ -384,17 +413,17 @@ impl<Q: Queue> SharderTask<Q> {
 
     async fn create_shard(&self) -> Result<(), zk_client::Error> {
         let path = child_path(self.path.as_path(), &format!("queue-{}", random_id()));
-        let path = ZPathBuf::new(path).expect("a UUID is a name");
+        let path = ZPathBuf::new(path).expect("`queue-<uuid>` is a valid node name");
         create_path(&self.client, &path).await
     }
 }
 
-/// Where the items of all shards are set aside.
+/// Returns the dead-letter path shared by all shards.
 fn dead_letter_path(path: &ZPathBuf) -> String {
     format!("{path}-aside")
 }
 
-/// `None`: there will be no more.
+/// A future that resolves when the shards change, or to `None` once the task has stopped.
 type ShardsChanged<Q> = Pin<Box<dyn Future<Output = Option<watch::Receiver<Shards<Q>>>> + Send>>;
 
 fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChanged<Q> {
@@ -404,14 +433,16 @@ fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChang
     })
 }
 
-/// The items of all shards. From [`QueueSharder::consume`]. It takes turns among the shards that have items; otherwise it is as a
+/// A consumer of the items in all shards, returned by [`QueueSharder::consume`].
+///
+/// Takes items round-robin from the non-empty shards, and otherwise behaves like a
 /// [`QueueConsumer`].
-#[must_use = "a consumer that is dropped takes nothing"]
+#[must_use = "dropping a consumer stops it from taking items"]
 pub struct ShardedConsumer<Q> {
     sharder: QueueSharder<Q>,
     changes: Option<ShardsChanged<Q>>,
     consumers: Vec<(ZPathBuf, QueueConsumer)>,
-    /// Which one is asked first.
+    /// The index of the consumer to poll first.
     next_index: usize,
 }
 
@@ -423,13 +454,16 @@ impl<Q> fmt::Debug for ShardedConsumer<Q> {
     }
 }
 
-#[expect(private_bounds, reason = "only the queues of this crate have shards")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's queue types can be sharded"
+)]
 impl<Q: Queue> ShardedConsumer<Q> {
-    /// The next item.
+    /// Waits for the next item from any shard.
     ///
     /// # Cancellation
     ///
-    /// Safe: nothing is taken that is not returned.
+    /// Cancel safe. Dropping the future does not lose an item.
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
@@ -471,7 +505,7 @@ impl<Q: Queue> ShardedConsumer<Q> {
         Poll::Pending
     }
 
-    /// Has a consumer for each shard.
+    /// Starts a consumer for each shard that does not have one yet.
     fn start_consumers(&mut self, shards: &[Shard<Q>]) {
         for shard in shards {
             let store = &shard.queue.shared().store;

@@ -1,4 +1,5 @@
-//! `SimpleDistributedQueue`: ZooKeeper's own recipe for a queue. Its items are taken out before they are worked on.
+//! `SimpleDistributedQueue`: the classic ZooKeeper queue recipe, which removes an item before it is
+//! processed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,8 +21,11 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::wait_timeout::WaitTimeout;
 use crate::kit::wait_until;
 
-/// A queue whose items are taken out at once: an item is lost if the process that took it dies. Nothing else is needed for a queue of hints,
-/// say; work that must be done belongs into a [`DistributedQueue`](super::DistributedQueue).
+/// A queue with at-most-once delivery.
+///
+/// Taking an item removes it immediately, so the item is lost if the consumer then crashes. This is
+/// fine for best-effort messages such as hints. For work that must not be lost, use a
+/// [`DistributedQueue`](super::DistributedQueue).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -37,13 +41,13 @@ use crate::kit::wait_until;
 /// # Ok(()) }
 /// ```
 ///
-/// It uses the same nodes as Curator's `SimpleDistributedQueue` and as the queue of ZooKeeper's own recipes, with the bytes of an item and
-/// nothing else in them. A clone is the same instance.
+/// Uses the same node layout as Curator's `SimpleDistributedQueue` and ZooKeeper's own queue
+/// recipe: each node holds just the raw bytes of one item. Clones share the same state.
 #[derive(Clone, Debug)]
 #[doc(alias = "Queue")]
 pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
-    /// Items that were seen and not tried. All others come behind them.
+    /// Items from the last listing that have not been tried yet. Any other item sorts after these.
     cached_keys: Arc<Mutex<BTreeSet<ItemKey>>>,
     removals: Arc<Removals>,
     failures: FailureCursor,
@@ -67,27 +71,27 @@ impl Queue for SimpleDistributedQueue {
 }
 
 impl SimpleDistributedQueue {
-    /// The queue at this path. Nothing is sent.
+    /// Creates a handle to the queue at `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         QueueBuilder::new(client, &path.into_path()).build()
     }
 
-    /// The path below which the items are.
+    /// Returns the parent path of the queue's items.
     pub fn path(&self) -> ZPath<'_> {
         self.shared.store.path()
     }
 
-    /// Puts an item at the end.
+    /// Appends an item to the queue.
     #[doc(alias = "offer")]
     pub fn put(&self, item: impl IntoData) -> Put<'_> {
         self.put_all([item])
     }
 
-    /// Puts items at the end, all of them in one transaction.
+    /// Appends several items to the queue in a single transaction.
     pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>) -> Put<'_> {
         let name: Arc<str> = Kind::Simple.item_prefix().into();
         let items = items.into_iter().map(|item| NewItem {
@@ -97,66 +101,72 @@ impl SimpleDistributedQueue {
         Put::new(&self.shared, items.collect())
     }
 
-    /// Takes the first item, and waits for one if there is none.
+    /// Removes and returns the first item, waiting for one if the queue is empty.
     ///
     /// # Errors
     ///
-    /// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown): the session ended while an item was being taken. The error has the item.
-    /// * [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+    /// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) if the session ended while an
+    ///   item was being removed. The error carries the item.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     ///
     /// # Cancellation
     ///
-    /// Safe: a delete that has started completes, and its item or error goes to the next call on
-    /// this queue or a clone, or to [`take_cancelled`](Self::take_cancelled). If all clones are
-    /// dropped first, a background task puts the item back at the end of the queue.
+    /// Cancel safe. A delete that has started runs to completion, and its item or error goes to the
+    /// next call on this queue or a clone, or to [`take_cancelled`](Self::take_cancelled). If all
+    /// clones are dropped first, a background task puts the item back at the end of the queue.
     pub async fn take(&self) -> Result<Bytes, Error> {
         let taken = self.take_with(&WaitTimeout::default()).await?;
-        Ok(taken.expect("whoever waits for ever gets an item, or an error"))
+        Ok(taken.expect("a take without a timeout returns an item or an error"))
     }
 
-    /// Takes the first item, and waits for one for no longer than this. `None`: there was none. Once an item is being taken, the limit does
-    /// not stop that.
+    /// Removes and returns the first item, waiting up to `timeout` for one to arrive.
+    ///
+    /// Returns `None` on timeout. The timeout does not interrupt a removal that has already
+    /// started.
     ///
     /// # Errors
     ///
-    /// As [`take`](Self::take).
+    /// Same as [`take`](Self::take).
     ///
     /// # Cancellation
     ///
-    /// As [`take`](Self::take).
+    /// Cancel safe, in the same way as [`take`](Self::take).
     pub async fn take_timeout(&self, timeout: Duration) -> Result<Option<Bytes>, Error> {
         self.take_with(&WaitTimeout::new(timeout)).await
     }
 
-    /// Takes the first item, if there is one.
+    /// Removes and returns the first item, or returns `None` if the queue is empty.
     ///
     /// # Errors
     ///
-    /// As [`take`](Self::take).
+    /// Same as [`take`](Self::take).
     ///
     /// # Cancellation
     ///
-    /// As [`take`](Self::take).
+    /// Cancel safe, in the same way as [`take`](Self::take).
     #[doc(alias("remove", "try_take"))]
     pub async fn poll(&self) -> Result<Option<Bytes>, Error> {
         self.take_timeout(Duration::ZERO).await
     }
 
-    /// Returns the next item that a cancelled [`take`](Self::take) has removed; `None` if there is
-    /// none. It waits for a delete that is in flight, and starts no new one. Call it until it
-    /// returns `None` before closing the client.
+    /// Returns the next item removed by a canceled [`take`](Self::take), or `None` if there is
+    /// none.
+    ///
+    /// Waits for a delete that is in flight, but never starts a new one. Before closing the client,
+    /// call this until it returns `None`.
     ///
     /// # Errors
     ///
-    /// The error that the cancelled call would have returned.
+    /// Returns the error that the canceled call would have returned.
     ///
     /// # Cancellation
     ///
-    /// As [`take`](Self::take).
+    /// Cancel safe, in the same way as [`take`](Self::take).
     pub async fn take_cancelled(&self) -> Result<Option<Bytes>, Error> {
         while let Some(removal) = self.removals.resume() {
             if let Some(data) = removal.finish(self.path().as_str()).await? {
@@ -166,91 +176,96 @@ impl SimpleDistributedQueue {
         Ok(None)
     }
 
-    /// Takes items as a stream, and removes each from the queue before delivering it. End it with
-    /// [`close`](QueueConsumer::close). [`Delivery::requeue`](super::Delivery::requeue) puts an
-    /// item back at the end; acknowledging one does nothing.
+    /// Starts a consumer that removes each item from the queue before delivering it.
+    ///
+    /// Stop the consumer with [`close`](QueueConsumer::close).
+    /// [`Delivery::requeue`](super::Delivery::requeue) puts an item back at the end of the queue,
+    /// and acknowledging an item has no effect.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the time driver enabled.
     pub fn consume_at_most_once(&self) -> QueueConsumer {
         QueueConsumer::start(&self.shared.store, true)
     }
 
-    /// The first item, which stays in the queue.
+    /// Returns the first item without removing it, or `None` if the queue is empty.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed); [`Request`](crate::ErrorKind::Request).
+    /// Returns [`Closed`](crate::ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](crate::ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[doc(alias = "element")]
     pub async fn peek(&self) -> Result<Option<QueuedItem>, Error> {
         self.shared.store.peek().await
     }
 
-    /// The first items in their order, up to so many; they stay in the queue. Each costs a request.
+    /// Returns the first `count` items, in order, without removing them.
+    ///
+    /// Returns fewer if the queue is shorter. Sends one request per item.
     ///
     /// # Errors
     ///
-    /// As [`peek`](Self::peek).
+    /// Same as [`peek`](Self::peek).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
         self.shared.store.peek_many(count).await
     }
 
-    /// How many items there are.
+    /// Returns the number of items in the queue.
     ///
     /// # Errors
     ///
-    /// As [`peek`](Self::peek).
+    /// Same as [`peek`](Self::peek).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn len(&self) -> Result<u32, Error> {
         self.shared.store.len().await
     }
 
-    /// Whether there is no item.
+    /// Returns `true` if the queue has no items.
     ///
     /// # Errors
     ///
-    /// As [`peek`](Self::peek).
+    /// Same as [`peek`](Self::peek).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn is_empty(&self) -> Result<bool, Error> {
         Ok(self.len().await? == 0)
     }
 
-    /// Waits until everything is on the server that was put [in the background](Put::in_background) by this instance and its clones.
+    /// Waits for all [background puts](Put::in_background) made through this queue and its clones
+    /// to complete.
     ///
     /// # Errors
     ///
-    /// The latest failure that this handle has not reported yet. The items of a failed put are
-    /// lost. Every failure is also a
-    /// [background error](Client::background_errors).
+    /// Returns the latest failure that this handle has not reported yet. The items of a failed put
+    /// are lost. Every failure is also reported as a [background error](Client::background_errors).
     ///
-    /// Each clone reports a failure once, whichever clone caused it, and so do concurrent calls on
-    /// one handle. Give each task its own clone, and flush the one that it put through. A new
-    /// clone reports an earlier failure only if no other handle has reported it.
+    /// Each clone reports a failure once, regardless of which clone caused it, and so do concurrent
+    /// calls on one handle. Give each task its own clone, and use that clone for both putting and
+    /// flushing. A new clone reports an earlier failure only if no other handle has reported it.
     ///
     /// # Cancellation
     ///
-    /// Safe: the next call reports the failure.
+    /// Cancel safe. If the future is dropped, the next call reports the failure.
     pub async fn flush(&self) -> Result<(), Error> {
         self.failures.report_after(self.shared.flush()).await
     }
 
     fn lock_cached_keys(&self) -> MutexGuard<'_, BTreeSet<ItemKey>> {
-        // Each change is one call.
+        // Poisoning is harmless: each update is a single call, so the set is always consistent.
         self.cached_keys
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -259,7 +274,7 @@ impl SimpleDistributedQueue {
     async fn take_with(&self, deadline: &WaitTimeout) -> Result<Option<Bytes>, Error> {
         let store = &self.shared.store;
         loop {
-            // Created before the check, so that it misses no later cancellation.
+            // Create the future before checking, so that a later cancellation is not missed.
             let abandoned = self.removals.added.notified();
             let cancelled =
                 deadline.run(ConnectionMonitor::new(&store.client), self.take_cancelled());
@@ -289,14 +304,15 @@ impl SimpleDistributedQueue {
                     continue;
                 }
                 Err(error) => {
-                    // One that this client may not read does not keep it from those behind: it is tried again with the next list.
+                    // Skip an unreadable item so that it does not block the items after it. It is
+                    // retried after the next listing.
                     if error.code() == Some(ErrorCode::NO_AUTH) {
                         restore.1 = None;
                     }
                     return Err(store.request_error(error));
                 }
             };
-            // Without the buffer that it was received in.
+            // Copy the data so that it does not keep the receive buffer alive.
             let data = Bytes::copy_from_slice(&node.data);
             let removal = self
                 .removals
@@ -309,7 +325,7 @@ impl SimpleDistributedQueue {
         }
     }
 
-    /// Looks for items; false if there were none for as long as one may wait.
+    /// Refills the key cache, waiting for items if the queue is empty. Returns `false` on timeout.
     async fn wait_for_items(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
         let store = &self.shared.store;
         let mut keys = store.list_keys(&store.client).await?;
@@ -333,7 +349,7 @@ impl SimpleDistributedQueue {
     }
 }
 
-/// An item that goes back to its place among the known ones, unless it was taken.
+/// A guard that returns a key to the cache on drop, unless the key was cleared first.
 struct RestoreKeyGuard<'q>(&'q SimpleDistributedQueue, Option<ItemKey>);
 
 impl Drop for RestoreKeyGuard<'_> {

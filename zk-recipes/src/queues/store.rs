@@ -1,7 +1,10 @@
-//! The items of a queue: where they are, how they get in and are counted, looked at and removed.
+//! Storage for queue items: the operations that put, count, peek at and remove them.
 //!
-//! Invariants: items that are put together are in the queue together or not at all; an answer that was lost does not put them twice; no
-//! producer adds to a queue that it has seen full.
+//! Invariants:
+//!
+//! * A batch of items is put atomically.
+//! * A lost reply never causes items to be put twice.
+//! * A producer never adds to a queue that it has observed to be full.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,23 +24,23 @@ use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
-/// What an item costs in a transaction beside its bytes and its path.
+/// The per-item overhead in a multi, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
 
-/// An item that is to be put.
+/// An item that has not been put yet.
 #[derive(Clone, Debug)]
 pub(super) struct NewItem {
-    /// The name without its number.
+    /// The node name without its sequence number.
     pub(super) name: Arc<str>,
     pub(super) data: Bytes,
 }
 
-/// A queue as its producers and consumers know it.
+/// The queue state shared by producers and consumers.
 #[derive(Debug)]
 pub(super) struct ItemStore {
-    /// For work: it waits for a connection.
+    /// The client for puts and takes. Retries until a connection is available.
     pub(super) client: Client,
-    /// For questions.
+    /// The client for read-only queries. Retries for a limited time.
     pub(super) query_client: Client,
     pub(super) kind: Kind,
     pub(super) path: ZPathBuf,
@@ -50,7 +53,6 @@ pub(super) struct ItemStore {
 }
 
 impl ItemStore {
-    /// The path of an item.
     pub(super) fn item_path(&self, key: &ItemKey) -> String {
         child_path(self.path(), &key.name)
     }
@@ -63,7 +65,7 @@ impl ItemStore {
         Error::from_client(&self.path, error)
     }
 
-    /// The bytes of the node of one item.
+    /// Encodes a single item as node data.
     pub(super) fn encode(&self, item: &Bytes) -> Bytes {
         if self.kind.has_envelope() {
             envelope::encode([item])
@@ -72,7 +74,7 @@ impl ItemStore {
         }
     }
 
-    /// The items in the node of these bytes; if they cannot be read, why.
+    /// Decodes the items in a node's data, or returns the reason the data is invalid.
     pub(super) fn decode(&self, data: Bytes) -> Result<Vec<Bytes>, &'static str> {
         if self.kind.has_envelope() {
             envelope::decode(data)
@@ -81,7 +83,7 @@ impl ItemStore {
         }
     }
 
-    /// Makes the paths below which this has nodes, as Java Curator does: for good, with parents that go when they are empty.
+    /// Creates the queue and lock paths as persistent nodes with container parents, like Curator.
     pub(super) async fn create_paths(&self) -> Result<(), zk_client::Error> {
         for path in [&self.path, &self.lock_path] {
             create_path(&self.client, path).await?;
@@ -89,7 +91,7 @@ impl ItemStore {
         Ok(())
     }
 
-    /// How many bytes a put has, as the server counts them.
+    /// Estimates the size in bytes of the request that puts `items`.
     pub(super) fn request_size(&self, items: &[NewItem]) -> usize {
         let size = |item: &NewItem| {
             let path = self.path.as_str().len() + item.name.len();
@@ -99,8 +101,8 @@ impl ItemStore {
     }
 
     pub(super) fn check_limits(&self, items: &[NewItem]) -> Result<(), Error> {
-        // Each must also fit into the multis that claim and requeue it, which name it up to six
-        // times.
+        // Each item must also fit into the multis that claim and requeue it, which contain its path
+        // up to six times.
         let requeue_size = |item: &NewItem| {
             let name = self.path.as_str().len() + item.name.len();
             self.request_size(std::slice::from_ref(item)) + 5 * name
@@ -125,14 +127,14 @@ impl ItemStore {
         Err(Error::new(self.path.as_str(), kind))
     }
 
-    /// Puts all of them, or none, as soon as there is room.
+    /// Waits until the queue has capacity, then puts all items atomically.
     pub(super) async fn put(&self, items: &[NewItem]) -> Result<(), Error> {
         self.check_limits(items)?;
         self.wait_for_capacity(items.len()).await?;
         self.put_ignoring_capacity(items).await
     }
 
-    /// Puts all of them, or none, however many there are.
+    /// Puts all items atomically, ignoring `max_items`.
     pub(super) async fn put_ignoring_capacity(&self, items: &[NewItem]) -> Result<(), Error> {
         if items.is_empty() {
             return Ok(());
@@ -159,7 +161,7 @@ impl ItemStore {
         }
     }
 
-    /// Waits until so many more may be put; returns how many may be.
+    /// Waits until the queue has room for `items` more items, and returns the free capacity.
     pub(super) async fn wait_for_capacity(&self, items: usize) -> Result<usize, Error> {
         let Some(limit) = self.max_items else {
             return Ok(usize::MAX);
@@ -191,12 +193,11 @@ impl ItemStore {
         Ok(count.try_into().unwrap_or_default())
     }
 
-    /// How many there are now.
     pub(super) async fn len(&self) -> Result<u32, Error> {
         self.count(&self.query_client).await
     }
 
-    /// All items there are, by their place.
+    /// Lists the keys of all items, in queue order.
     pub(super) async fn list_keys(&self, client: &Client) -> Result<BTreeSet<ItemKey>, Error> {
         let names = match client.get_children(&self.path).send().await {
             Ok(children) => children.names,
@@ -209,7 +210,7 @@ impl ItemStore {
             .collect())
     }
 
-    /// Removes the items with this id that nobody is at work on.
+    /// Removes all unclaimed items with the given id, and returns how many were removed.
     pub(super) async fn remove(&self, id: &str) -> Result<u32, Error> {
         let name = names::id_prefix(id);
         let mut removed = 0;
@@ -224,7 +225,8 @@ impl ItemStore {
                 child_path(self.lock_path.as_path(), &key.name),
             );
             let was_removed = loop {
-                // The claim is there only if nobody else has one, and within the transaction only.
+                // Creating the claim fails if a consumer holds one. The same multi deletes it
+                // again, so it is never visible.
                 let commit = self.commit_markers.commit(|multi| {
                     let _ = multi
                         .create(claim_path.as_str(), Bytes::new())
@@ -251,12 +253,11 @@ impl ItemStore {
         Ok(removed)
     }
 
-    /// The first item.
     pub(super) async fn peek(&self) -> Result<Option<QueuedItem>, Error> {
         Ok(self.peek_many(1).await?.pop())
     }
 
-    /// The first items, or all if there are fewer.
+    /// Returns up to `count` items from the head of the queue.
     pub(super) async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
         let mut peeked = Vec::new();
         if count == 0 {
@@ -273,9 +274,9 @@ impl ItemStore {
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(self.request_error(error)),
             };
-            // Without the buffer that it was received in.
+            // Copy the data so that it does not keep the receive buffer alive.
             let data = Bytes::copy_from_slice(&node.data);
-            // One that cannot be read stays in nobody's way: whoever consumes sets it aside.
+            // Skip invalid items. A consumer will move them to the dead-letter path.
             let Ok(items) = self.decode(data) else {
                 continue;
             };
@@ -290,7 +291,7 @@ impl ItemStore {
     }
 }
 
-/// Makes a path that stays, unless it is there.
+/// Creates a persistent node with container parents, unless it already exists.
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
     let create = client.create(path, client.default_data());
     match create.with_container_parents().idempotent().send().await {
@@ -299,19 +300,21 @@ pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), 
     }
 }
 
-/// An item in a queue that nobody was given.
+/// An item that was read from a queue without being taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuedItem {
-    /// What was put.
+    /// The item's payload.
     pub data: Bytes,
-    /// The name of its node.
+    /// The name of the item's node.
     pub node: String,
-    /// Its id, in a [`DistributedIdQueue`](super::DistributedIdQueue).
+    /// The item's id, if it is in a [`DistributedIdQueue`](super::DistributedIdQueue).
     pub id: Option<String>,
-    /// Its priority, in a [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
+    /// The item's priority, if it is in a
+    /// [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
     pub priority: Option<i32>,
-    /// From when on it may be taken, in a [`DistributedDelayQueue`](super::DistributedDelayQueue).
+    /// The earliest time the item can be taken, if it is in a
+    /// [`DistributedDelayQueue`](super::DistributedDelayQueue).
     pub due: Option<SystemTime>,
 }
 

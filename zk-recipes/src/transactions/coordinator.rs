@@ -1,4 +1,4 @@
-//! `TransactionCoordinator`: begins transactions, and learns what was decided.
+//! `TransactionCoordinator`: starts two-phase commit transactions and waits for their decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::kit::wait_until;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lets several services make their changes together, or not at all: two-phase commit.
+/// The coordinator of a two-phase commit, in which several services make their changes atomically.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -33,7 +33,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// #         while let Some(Ok(task)) = participant.next().await {
 /// #             match task {
 /// #                 TransactionTask::Vote(vote) => vote.yes().await.unwrap(),
-/// #                 TransactionTask::Apply(decided) => decided.wait_applied().await.unwrap(),
+/// #                 TransactionTask::Apply(decided) => decided.mark_applied().await.unwrap(),
 /// #             }
 /// #         }
 /// #     });
@@ -48,21 +48,25 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 ///     .start()
 ///     .await?;
 /// let decision = order.decision().await?;
-/// println!("order 17 is {decision}"); // note it where it outlives this process
+/// println!("order 17 is {decision}"); // store the decision durably before finishing
 /// order.finish().await?;
 /// # assert!(decision.is_committed());
 /// # Ok(()) }
 /// ```
 ///
-/// The participants are told the decision, whatever becomes of the coordinator; see
-/// [`TransactionParticipant`](crate::TransactionParticipant) for what they have to do. After a restart [`unfinished`](Self::unfinished) has all
-/// transactions that were not [finished](Transaction::finish), decided or not.
+/// Participants receive the decision even if the coordinator crashes. See
+/// [`TransactionParticipant`](crate::TransactionParticipant) for their responsibilities. After a
+/// restart, [`unfinished`](Self::unfinished) returns every transaction that was not
+/// [finished](Transaction::finish), whether or not it has been decided.
 ///
-/// A path is for one coordinating process at a time: let replicas elect a leader, or give each a path of its own. The latest one counts, and an
-/// earlier one cannot begin anything any more. The participants need all permissions on the nodes, which get the access list of this client.
+/// Only one process at a time may coordinate on a path, so replicas should elect a leader or use
+/// separate paths. The newest coordinator takes over, and earlier ones can no longer start
+/// transactions. The nodes are created with this client's ACL, which must grant the participants
+/// all permissions.
 ///
-/// Coordinators are fenced by the version of `<path>/transactions`. Deleting that node restarts the
-/// version and can let a replaced coordinator begin transactions again, so stop them all first.
+/// Coordinators are fenced by the version of `<path>/transactions`. Deleting that node resets the
+/// version and can let a replaced coordinator start transactions again, so stop all coordinators
+/// first.
 #[derive(Clone, Debug)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
@@ -70,12 +74,14 @@ pub struct TransactionCoordinator {
     term: Term,
 }
 
-/// See [`TransactionStore::start_term`]. `None` before the first question, and when somebody has deleted the list.
+/// The coordinator's term; see [`TransactionStore::start_term`].
+///
+/// `None` before the first request, and after `<path>/transactions` is found to have been deleted.
 type Term = Arc<Mutex<Option<i32>>>;
 
-/// A transaction being described. From [`TransactionCoordinator::begin`].
+/// A builder for a [`Transaction`], returned by [`TransactionCoordinator::begin`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing begins before start()"]
+#[must_use = "the transaction does not start until `start` is called"]
 pub struct TransactionBuilder {
     store: TransactionStore,
     term: Term,
@@ -84,22 +90,24 @@ pub struct TransactionBuilder {
     participants: Vec<(String, Bytes)>,
 }
 
-/// A transaction, as its coordinator has it. Dropping it changes nothing.
+/// The coordinator's handle to a transaction.
+///
+/// Dropping the handle has no effect on the transaction.
 #[derive(Clone, Debug)]
 pub struct Transaction {
     store: TransactionStore,
     key: TransactionKey,
     participants: Vec<String>,
-    /// When the time limit is over; `None` beyond what a clock can show.
+    /// The voting deadline, or `None` if it would overflow `Instant`.
     deadline: Option<Instant>,
 }
 
 impl TransactionCoordinator {
-    /// Transactions below this path. Nothing is sent.
+    /// Creates a coordinator for the transactions under `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
             store: TransactionStore::new(client, &path.into_path())?,
@@ -107,13 +115,15 @@ impl TransactionCoordinator {
         })
     }
 
-    /// The path.
+    /// Returns the base path of this coordinator's transactions.
     pub fn path(&self) -> ZPath<'_> {
         self.store.path()
     }
 
-    /// Describes a transaction. The id is the caller's, the number of an order for example, so that it can be found after a restart. Each
-    /// transaction needs a new one.
+    /// Returns a builder for a new transaction with the given id.
+    ///
+    /// Each transaction needs a unique id. Choose one that lets you find the transaction after a
+    /// restart, such as an order number.
     pub fn begin(&self, id: &str) -> TransactionBuilder {
         TransactionBuilder {
             store: self.store.clone(),
@@ -124,35 +134,43 @@ impl TransactionCoordinator {
         }
     }
 
-    /// The transaction with this id; `None` if it was never begun, or is finished. Then nothing that an earlier process has sent can begin it
-    /// later. Waits for as long as there is no connection.
+    /// Looks up an unfinished transaction by id.
+    ///
+    /// Returns `None` if the transaction was never started or is already finished. In that case, a
+    /// delayed request from an earlier coordinator cannot start it later. While the client is
+    /// disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// [`InvalidTransaction`](ErrorKind::InvalidTransaction): the node holds something else; [`Closed`](ErrorKind::Closed);
-    /// [`Request`](ErrorKind::Request).
+    /// * [`InvalidTransaction`](ErrorKind::InvalidTransaction) if the node does not hold a valid
+    ///   transaction record.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn resume(&self, id: &str) -> Result<Option<Transaction>, Error> {
         self.store.check_name(id)?;
-        term(&self.store, &self.term).await?;
+        ensure_term(&self.store, &self.term).await?;
         let read = self.store.read(id).await?;
         Ok(read.map(|(record, _)| Transaction::new(&self.store, id, &record)))
     }
 
-    /// All transactions that are not finished, by id: after a restart those to go on with. Waits for as long as there is no connection.
+    /// Returns all unfinished transactions, ordered by id.
+    ///
+    /// Call this after a restart to find the transactions to resume. While the client is
+    /// disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// As [`resume`](Self::resume).
+    /// Same as [`resume`](Self::resume).
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn unfinished(&self) -> Result<Vec<Transaction>, Error> {
-        term(&self.store, &self.term).await?;
+        ensure_term(&self.store, &self.term).await?;
         let records_path = self.store.records_path();
         let children = read_children(&self.store.client, records_path.as_path()).await;
         let children = children.map_err(|error| Error::from_client(&records_path, error))?;
@@ -164,8 +182,8 @@ impl TransactionCoordinator {
     }
 }
 
-/// The term of this coordinator, which begins with the first question.
-async fn term(store: &TransactionStore, term: &Term) -> Result<i32, Error> {
+/// Returns the coordinator's term, starting one on first use.
+async fn ensure_term(store: &TransactionStore, term: &Term) -> Result<i32, Error> {
     let mut term = term.lock().await;
     if let Some(term) = *term {
         return Ok(term);
@@ -176,33 +194,43 @@ async fn term(store: &TransactionStore, term: &Term) -> Result<i32, Error> {
 }
 
 impl TransactionBuilder {
-    /// Adds a participant, with data for it alone.
+    /// Adds a participant, along with data that is delivered only to that participant.
     pub fn participant(mut self, name: &str, data: impl IntoData) -> Self {
         self.participants.push((name.to_owned(), data.into_data()));
         self
     }
 
-    /// How long the participants have to vote: 30 seconds if nothing is said. Each process counts it from when it first sees the
-    /// transaction.
+    /// Sets how long the participants have to vote. Defaults to 30 seconds.
+    ///
+    /// Each process measures the timeout from when it first sees the transaction.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Asks the participants to vote. Waits for as long as there is no connection.
+    /// Starts the transaction and requests a vote from each participant.
+    ///
+    /// While the client is disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// * [`TransactionExists`](ErrorKind::TransactionExists): one with this id is not finished yet.
-    /// * [`NotCoordinator`](ErrorKind::NotCoordinator): a later process coordinates at this path.
-    /// * [`InvalidArgument`](ErrorKind::InvalidArgument): there is no participant, or one of them twice.
-    /// * [`BadName`](ErrorKind::BadName), [`BadPath`](ErrorKind::BadPath): the id or a participant's name cannot be the name of a node.
-    /// * [`TooLarge`](ErrorKind::TooLarge): the data of all together do not fit into one request.
-    /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`TransactionExists`](ErrorKind::TransactionExists) if an unfinished transaction has the
+    ///   same id.
+    /// * [`NotCoordinator`](ErrorKind::NotCoordinator) if a newer coordinator has taken over the
+    ///   path.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if there are no participants, or one was
+    ///   added twice.
+    /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if the id or a
+    ///   participant's name is not a valid node name.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the participants' combined data does not fit into one
+    ///   request.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may have begun. [`resume`](TransactionCoordinator::resume) says so.
+    /// If the future is dropped, the transaction may or may not have started. Use
+    /// [`resume`](TransactionCoordinator::resume) to find out.
     pub async fn start(self) -> Result<Transaction, Error> {
         let path = self.store.record_path(&self.id);
         self.store.check_name(&self.id)?;
@@ -210,12 +238,13 @@ impl TransactionBuilder {
         for (name, _) in &self.participants {
             self.store.check_name(name)?;
             if votes.insert(name.clone(), Vote::Pending).is_some() {
-                let message = "a participant has one vote, and was named twice";
+                let message =
+                    "duplicate participant in the transaction; add each participant only once";
                 return Err(Error::new(path, ErrorKind::InvalidArgument(message)));
             }
         }
         if votes.is_empty() {
-            let message = "a transaction needs a participant";
+            let message = "a transaction needs at least one participant";
             return Err(Error::new(path, ErrorKind::InvalidArgument(message)));
         }
         let record = Record {
@@ -225,7 +254,7 @@ impl TransactionBuilder {
             decision: None,
         };
         loop {
-            let term = term(&self.store, &self.term).await?;
+            let term = ensure_term(&self.store, &self.term).await?;
             let created = self
                 .store
                 .begin(&self.id, &record, &self.participants, term);
@@ -233,7 +262,8 @@ impl TransactionBuilder {
             if matches!(created, Ok(true)) {
                 break;
             }
-            // A clone may have started a new term meanwhile. That is no other coordinator.
+            // A clone may have started a new term in the meantime. That is not a takeover by
+            // another coordinator, so retry.
             let mut current = self.term.lock().await;
             match created {
                 Ok(_) if *current == Some(term) => *current = None,
@@ -261,30 +291,38 @@ impl Transaction {
         }
     }
 
-    /// The id that it was begun with.
+    /// Returns the transaction's id.
     pub fn id(&self) -> &str {
         &self.key.id
     }
 
-    /// The names of its participants.
+    /// Returns the names of the transaction's participants.
     pub fn participants(&self) -> &[String] {
         &self.participants
     }
 
-    /// Waits for the decision, through lost connections. When the time limit is over this is what decides to abort, if nobody else has.
+    /// Waits for the transaction to commit or abort, and returns the decision.
+    ///
+    /// Keeps waiting across connection loss. If the transaction is still undecided when the timeout
+    /// expires, this call aborts it.
     ///
     /// # Errors
     ///
-    /// [`TransactionNotFound`](ErrorKind::TransactionNotFound): it was finished, or somebody has deleted its node;
-    /// [`InvalidTransaction`](ErrorKind::InvalidTransaction); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`TransactionNotFound`](ErrorKind::TransactionNotFound) if the transaction was already
+    ///   finished or its node was deleted.
+    /// * [`InvalidTransaction`](ErrorKind::InvalidTransaction) if the node does not hold a valid
+    ///   transaction record.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe: it can be asked again.
+    /// Cancel safe. Call it again to continue waiting.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
         let path = self.store.record_path(&self.key.id);
         let not_found = || Error::new(&path, ErrorKind::TransactionNotFound);
-        let record = zk_client::ZPathBuf::new(&*path).expect("it was read or created");
+        let record = zk_client::ZPathBuf::new(&*path)
+            .expect("the path is valid because the record was read or created");
         let decided = wait_until::node(&self.store.client, record.as_path(), |node| {
             let Some(node) = node else {
                 return Some(Err(not_found()));
@@ -311,19 +349,21 @@ impl Transaction {
         decided.ok_or_else(not_found)
     }
 
-    /// Waits until all participants have applied the decision, for as long as that takes.
+    /// Waits, without a timeout, until all participants have applied the decision.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn wait_applied(&self) -> Result<(), Error> {
         for name in &self.participants {
             let copy_path = self.store.copy_path(name, &self.key);
-            let path = zk_client::ZPathBuf::new(&*copy_path).expect("it was created");
+            let path = zk_client::ZPathBuf::new(&*copy_path)
+                .expect("the path is valid because the participant's node was created");
             wait_until::node(&self.store.client, path.as_path(), |node| {
                 node.is_none().then_some(())
             })
@@ -333,16 +373,20 @@ impl Transaction {
         Ok(())
     }
 
-    /// Says that the coordinator has noted the decision, and forgets the transaction; waits for the decision if there is none yet.
-    /// Participants that have not applied it are told it all the same.
+    /// Deletes the transaction's record, first waiting for the decision if necessary.
+    ///
+    /// Call this once the coordinator has stored the decision durably. Participants that have not
+    /// applied the decision yet still receive it.
     ///
     /// # Errors
     ///
-    /// As [`decision`](Self::decision), but none if it was finished before.
+    /// Same as [`decision`](Self::decision), except that finishing an already finished transaction
+    /// succeeds.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be finished. It can be finished again.
+    /// If the future is dropped, the transaction may or may not be finished. It is safe to call
+    /// this again.
     pub async fn finish(&self) -> Result<(), Error> {
         match self.decision().await {
             Ok(_) => self.store.delete_record(&self.key).await,

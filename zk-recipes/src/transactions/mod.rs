@@ -1,36 +1,46 @@
-//! Two-phase commit: several services make their changes together, or none of them does.
+//! Two-phase commit, which makes changes atomic across several services.
 //!
-//! A *coordinator* begins a transaction and names its *participants*. Each of them prepares its change and votes. If all say yes the
-//! decision is to commit, otherwise to abort, and each participant is told so until it has applied it.
+//! A *coordinator* starts a transaction and names its *participants*. Each participant prepares its
+//! change and votes. The transaction commits if all vote yes, and aborts otherwise. The decision is
+//! redelivered to each participant until that participant has applied it.
 //!
-//! | node | holds | is deleted by |
-//! |---|---|---|
-//! | `<path>/transactions/<id>` | the [`Record`](record::Record): votes and decision | the coordinator, when it has noted the decision |
-//! | `<path>/transactions/<id>/<mark>` | nothing; it fences writes and deletes of the record, whose name can be reused | the coordinator, with the record |
-//! | `<path>/participants/<name>/<id>.<mark>` | a copy of it for this participant, and its data | that participant, when it has applied the decision |
+//! # Node layout
 //!
-//! `mark` is new for each transaction. All nodes are persistent, and nothing depends on a session: who was killed reads its nodes, and is where it was. Each node is deleted by
-//! the one for whom it is there, so nobody has to find out who was the last, and nothing is left of a transaction that all are done with.
+//! * `<path>/transactions/<id>` holds the [`Record`](record::Record) with the votes and the
+//!   decision. The coordinator deletes it after storing the decision.
+//! * `<path>/transactions/<id>/<nonce>` is empty. It fences writes and deletes of the record, whose
+//!   name can be reused. The coordinator deletes it together with the record.
+//! * `<path>/participants/<name>/<id>.<nonce>` holds a participant's copy of the record, followed
+//!   by its data. The participant deletes it after applying the decision.
 //!
-//! What must always hold, and is tried in every order of events in `model`:
+//! The nonce is unique to each transaction. All nodes are persistent and no state depends on a
+//! session, so a crashed process recovers by reading its nodes. Each node is deleted by the process
+//! it is meant for. No process needs to detect that it finished last, and a completed transaction
+//! leaves no nodes.
 //!
-//! * There is one decision. It is written in one transaction of ZooKeeper, into the record and into the copies of all participants, and only
-//!   if the record is as it was read.
-//! * It is to commit only if all votes are yes. The write that adds the last vote is also the decision. So there is no moment in which all have
-//!   voted and only the coordinator could go on.
-//! * Whoever waits, coordinator or participant, writes the decision to abort when the time limit is over by its own clock, counted from
-//!   when it first saw the transaction. So nobody waits for one who does not come back.
+//! Each participant watches only its own inbox, `<path>/participants/<name>`, so other
+//! participants' votes do not wake it. New transactions and decisions do.
 //!
-//! * What a coordinator has sent before it was killed may reach a server late. It begins nothing once the next process has asked: that takes
-//!   over by writing to `<path>/transactions`, and each transaction begins only if its version is that of the coordinator.
+//! # Invariants
 //!
-//! A participant watches its own list only. Others are woken by what concerns them: a new transaction, and the decision.
+//! The `model` tests check these invariants under every interleaving:
 //!
-//! | question | decided in | pure |
-//! |---|---|---|
-//! | What do the nodes say? | [`record`] | yes |
-//! | What follows from a vote, or from the end of the time? | [`rules`] | yes |
-//! | How is that written, whatever is lost? | [`store`] | |
+//! * A transaction has exactly one decision. A single multi writes it to the record and to every
+//!   participant's copy, conditional on the record's version.
+//! * A transaction commits only if every vote is yes. The write that adds the last vote also
+//!   records the decision, so a fully voted transaction never blocks on the coordinator.
+//! * Any waiting process, coordinator or participant, aborts the transaction when the timeout
+//!   expires. Each measures the timeout on its own clock from when it first saw the transaction, so
+//!   no process waits forever for a crashed one.
+//! * A delayed request from a crashed coordinator cannot start a transaction after a successor has
+//!   taken over. The successor writes to `<path>/transactions`, and starting a transaction is
+//!   conditional on that node still having the version that the coordinator wrote.
+//!
+//! # Modules
+//!
+//! * [`record`]: the format of the node data (no I/O).
+//! * [`rules`]: the state transitions for votes and timeouts (no I/O).
+//! * [`store`]: the reads and writes, including recovery from lost replies and sessions.
 
 mod coordinator;
 mod participant;

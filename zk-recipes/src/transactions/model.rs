@@ -1,5 +1,7 @@
-//! A coordinator and two participants, in every order of their requests. Each may be killed before and after each of them, also while it is on
-//! its way, may not hear an answer, and may find the time to be over.
+//! Model check of two-phase commit with one coordinator and two participants.
+//!
+//! Explores every interleaving of their requests. A process can crash before or after any request
+//! or while it is in flight, lose a reply, or time out.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -11,22 +13,22 @@ use super::*;
 
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// Where a process is. What it has read is in here, and is lost with it.
+/// The volatile state of a process, including what it has read. Lost in a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ProcessState {
     Start,
-    /// The coordinator has a term, and has found nothing.
+    /// The coordinator started this term and found no record, so it creates the transaction next.
     Begin(u32),
-    /// Has a wish, and reads the record.
+    /// About to read the record in order to apply this event.
     Read(Event<'static>),
-    /// Writes what follows, if the record has this version still.
+    /// About to write the updated record, conditional on this version.
     Write(Event<'static>, Record, u32),
-    /// Has noted the decision, and deletes its node.
+    /// The process has stored the decision and deletes its node next.
     Delete,
     Done,
 }
 
-/// A process, and what outlives it.
+/// A process. `prepared` and `decision` are durable and survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Process {
     state: ProcessState,
@@ -41,7 +43,7 @@ struct World {
     copies: BTreeMap<&'static str, Record>,
     coordinator: Process,
     participants: [Process; 2],
-    /// Writes of processes that were killed, which come to the server at some time. By their number.
+    /// In-flight writes of crashed processes, which can reach the server at any later time.
     delayed_writes: Vec<ProcessState>,
     begun: bool,
     fault_budget: usize,
@@ -73,14 +75,14 @@ impl World {
         }
     }
 
-    /// The server does a write, or refuses it.
+    /// Applies a write on the server. Returns `false` if its precondition fails.
     fn write(&mut self, write: &ProcessState) -> bool {
         match write {
             ProcessState::Begin(term) => {
                 if *term != self.term || self.record.is_some() {
                     return false;
                 }
-                assert!(!self.begun, "begun twice: {self:?}");
+                assert!(!self.begun, "transaction was started twice: {self:?}");
                 let record = Record {
                     nonce: Uuid::nil(),
                     timeout: Duration::ZERO,
@@ -106,12 +108,12 @@ impl World {
                 }
                 self.record = Some((record.clone(), version + 1));
             }
-            other => panic!("{other:?} writes nothing"),
+            other => panic!("{other:?} is not a write"),
         }
         true
     }
 
-    /// What can follow from the next request of a process; several where it has a choice.
+    /// Returns every state that the next step of a process can lead to.
     fn successors(&self, process_id: Option<usize>) -> Vec<Self> {
         let mut next = self.clone();
         let process = next.process(process_id).clone();
@@ -124,7 +126,8 @@ impl World {
             ProcessState::Done => return Vec::new(),
             ProcessState::Start => match process_id {
                 None => match &self.record {
-                    // It has noted the end, and was killed before it knew that the node is gone.
+                    // The coordinator stored the decision, but crashed before it saw the delete
+                    // succeed.
                     None if process.decision.is_some() => {
                         return vec![with_state(ProcessState::Done)];
                     }
@@ -179,7 +182,7 @@ impl World {
             },
             ProcessState::Read(event) => {
                 let Some((record, version)) = &self.record else {
-                    // Decided, and noted by the coordinator.
+                    // The transaction was decided, and the coordinator has finished it.
                     return vec![with_state(ProcessState::Start)];
                 };
                 return match record.transition(event) {
@@ -187,7 +190,7 @@ impl World {
                         vec![with_state(ProcessState::Write(event, record, *version))]
                     }
                     Transition::Unchanged => vec![with_state(ProcessState::Start)],
-                    Transition::Reject => panic!("who has said yes does so again: {self:?}"),
+                    Transition::Reject => panic!("a participant changed its yes vote: {self:?}"),
                 };
             }
             ProcessState::Begin(_) => {
@@ -213,8 +216,10 @@ impl World {
         vec![next]
     }
 
-    /// The process is killed, before its next request, after it or while it is on its way, and starts again; or it does not hear the answer,
-    /// and asks again.
+    /// Returns every state that a fault in a process can lead to.
+    ///
+    /// The process either crashes and restarts (before, during or after its next request), or loses
+    /// the reply and retries.
     fn fault_successors(&self, process_id: Option<usize>) -> Vec<Self> {
         if self.fault_budget == 0 {
             return Vec::new();
@@ -247,7 +252,7 @@ impl World {
         worlds
     }
 
-    /// Something late comes to the server.
+    /// Returns the states reached by delivering one of the delayed writes.
     fn deliver_delayed_writes(&self) -> Vec<Self> {
         let deliver = |index| {
             let mut next = self.clone();
@@ -268,7 +273,7 @@ impl World {
         }
     }
 
-    /// Nothing moves any more: all know the decision, and nothing is left.
+    /// Checks that in a terminal state every process knows the decision and no nodes remain.
     fn check_terminal(&self) {
         for process in self.participants.iter().chain([&self.coordinator]) {
             let is_done = process.state == ProcessState::Done && process.decision.is_some();
@@ -279,7 +284,7 @@ impl World {
 }
 
 fn explore(fault_budget: usize) -> usize {
-    // Hashes only: there are many worlds.
+    // Store only hashes, because the state space is large.
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     let initial = World::new(fault_budget);
     let mut seen = HashSet::from([hasher.hash_one(&initial)]);

@@ -1,6 +1,7 @@
-//! `TransactionParticipant`: votes on transactions, and applies what was decided.
+//! `TransactionParticipant`: votes on transactions and applies their decisions.
 //!
-//! Follows the list of one participant. What its nodes say is all that it goes by, so a new process goes on where the last one was.
+//! A participant watches its inbox and derives all its tasks from the nodes there, so a restarted
+//! process resumes where the previous one stopped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +16,7 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::children::ChildrenCache;
 use crate::kit::stream::{Unfold, stream};
 
-/// What transactions need of one of their participants: a stream of votes to give, and of decisions to apply.
+/// A participant in two-phase commits, exposed as a stream of vote requests and decisions.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -32,7 +33,7 @@ use crate::kit::stream::{Unfold, stream};
 /// let mut stock = TransactionParticipant::start(&client, "/shop", "stock")?;
 /// while let Some(task) = stock.next().await.transpose()? {
 ///     match task {
-///         // What is reserved is on the disk before the vote.
+///         // Persist the reservation before voting.
 ///         TransactionTask::Vote(vote) => match reserve(vote.id(), vote.data()) {
 ///             Ok(()) => vote.yes().await?,
 ///             Err(reason) => vote.no(&reason).await?,
@@ -52,24 +53,29 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// # What a participant has to do itself
+/// # Participant responsibilities
 ///
-/// * Before it votes yes it writes down what it needs to make its change, on its disk or in its database, so that it can do so after a crash
-///   and whatever happens meanwhile. A yes cannot be taken back: the others rely on it. If it is asked again after a crash, it says yes to what it
-///   has prepared, because the first yes may be on its way.
-/// * It applies a decision in such a way that it can be told twice: the second time changes nothing. That happens if it is killed before
-///   [`mark_applied`](DecidedTransaction::mark_applied) was done. It may also be told to abort what it has never heard of, or voted no to.
-/// * It comes back. What it has prepared stays so until then, and the others do not wait for it. A participant that is given up for good leaves
-///   one node for each transaction below `<path>/participants/<name>`, which an operator may delete.
+/// * **Persist before voting yes.** Store everything needed to make the change on disk or in a
+///   database, so that it can be made after a crash, whatever happens in between. A yes vote is
+///   final, because the other participants rely on it. If a vote is requested again after a crash,
+///   vote yes for anything already prepared, since the first vote may still be in flight.
+/// * **Apply decisions idempotently.** A decision is delivered again if the process crashes before
+///   [`mark_applied`](DecidedTransaction::mark_applied) completes. A participant can also receive
+///   an abort for a transaction that it never saw or voted against.
+/// * **Restart after a crash.** Prepared changes stay prepared until the participant returns, and
+///   the other participants do not wait for it. A permanently retired participant leaves one node
+///   per transaction under `<path>/participants/<name>`, which an operator can delete.
 ///
-/// A process that starts again gets all that is open: what it was asked and has not voted on, and what is decided and was not said to be applied.
-/// What it has voted on comes with the decision. Only one process at a time may be a participant: let replicas elect one.
+/// After a restart, the stream yields all outstanding tasks: vote requests that have no vote yet,
+/// and decisions that were not marked as applied. A transaction that the participant has already
+/// voted on reappears once it is decided. Only one process at a time may act as a given
+/// participant, so replicas should elect a leader.
 ///
-/// Whoever works on several tasks at a time has to end with the preparation of a transaction before he applies its decision: it can be
-/// aborted meanwhile.
+/// A transaction can abort while it is still being prepared. If you process tasks concurrently,
+/// finish preparing a transaction before applying its decision.
 ///
-/// The stream has to be asked for the next task for its clock to run: then it aborts a transaction on which others have not voted in time.
-/// An error is the last item.
+/// The stream aborts transactions whose votes do not arrive in time, but only while it is being
+/// polled. It ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
@@ -77,35 +83,39 @@ pub struct TransactionParticipant {
 }
 
 stream! {
-    /// What is to be done next, or why there is nothing more; `None` after that.
+    /// Waits for the next task. Returns `None` once the stream has yielded an error.
     TransactionParticipant, Result<TransactionTask, Error>
 }
 
-/// What a participant has to do. From [`TransactionParticipant::next`].
+/// A task for a participant, returned by [`TransactionParticipant::next`].
 #[derive(Clone, Debug)]
 pub enum TransactionTask {
-    /// Prepare a change, and vote.
+    /// Prepare the change, then vote.
     Vote(VoteRequest),
-    /// Make the change, or undo what was prepared.
+    /// Make the prepared change or roll it back, depending on the decision.
     Apply(DecidedTransaction),
 }
 
-/// A transaction on which a participant is to vote. Without its vote the transaction is aborted when its time limit is over.
+/// A request for a participant to vote on a transaction.
+///
+/// If the participant does not vote before the timeout, the transaction aborts.
 #[derive(Clone, Debug)]
-#[must_use = "others wait for the vote"]
+#[must_use = "the transaction is blocked until this participant votes or the timeout expires"]
 pub struct VoteRequest {
     participation: Participation,
 }
 
-/// A transaction that is decided. It is told again after a restart, unless it was [applied](Self::mark_applied).
+/// A committed or aborted transaction for the participant to apply.
+///
+/// It is delivered again after a restart unless it was [marked as applied](Self::mark_applied).
 #[derive(Clone, Debug)]
-#[must_use = "it stays until applied() is called"]
+#[must_use = "the decision stays pending until `mark_applied` is called"]
 pub struct DecidedTransaction {
     participation: Participation,
     decision: TransactionDecision,
 }
 
-/// What a participant has in a transaction.
+/// One participant's view of a transaction.
 #[derive(Clone, Debug)]
 struct Participation {
     store: TransactionStore,
@@ -115,12 +125,15 @@ struct Participation {
 }
 
 impl TransactionParticipant {
-    /// Takes part in the transactions of a coordinator's path, under the name that coordinators give this participant. Nothing is sent before the
-    /// first task is asked for.
+    /// Joins the transactions under a coordinator's `path` as the participant `name`.
+    ///
+    /// `name` must match the name that the coordinator uses for this participant. No request is
+    /// sent until the stream is first polled.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath), [`BadName`](ErrorKind::BadName): the path or the name is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) or [`BadName`](ErrorKind::BadName) if the path or
+    /// the name is malformed.
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>, name: &str) -> Result<Self, Error> {
         let store = TransactionStore::new(client, &path.into_path())?;
         store.check_name(name)?;
@@ -141,41 +154,49 @@ impl TransactionParticipant {
 }
 
 impl VoteRequest {
-    /// The transaction's id.
+    /// Returns the transaction's id.
     pub fn id(&self) -> &str {
         &self.participation.key.id
     }
 
-    /// What the coordinator has sent to this participant.
+    /// Returns the data that the coordinator sent to this participant.
     pub fn data(&self) -> &Bytes {
         &self.participation.data
     }
 
-    /// Says that this participant makes its change if the others make theirs. Everything it needs for that must be written down before.
+    /// Votes to commit, promising to make the change if all other participants also vote yes.
     ///
-    /// If the time limit is over by now, the vote comes too late. That is no error: the next task says what was decided.
+    /// Persist everything needed to make the change before calling this.
+    ///
+    /// A vote that arrives after the transaction has aborted, for example on timeout, is ignored.
+    /// This is not an error, and the stream delivers the decision as usual.
     ///
     /// # Errors
     ///
-    /// [`ConflictingVote`](ErrorKind::ConflictingVote): this is a no, and another process has said yes for this participant; [`Closed`](ErrorKind::Closed);
-    /// [`Request`](ErrorKind::Request).
+    /// * [`ConflictingVote`](ErrorKind::ConflictingVote), from [`no`](Self::no) only, if another
+    ///   process has already voted yes for this participant.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the vote may count. The same vote can be given again.
+    /// If the future is dropped, the vote may or may not have been recorded. It is safe to cast the
+    /// same vote again.
     pub async fn yes(&self) -> Result<(), Error> {
         self.vote(None).await
     }
 
-    /// Says that this participant cannot make its change, and why: nobody makes his. Of the reason the first 500 bytes are kept, in one line.
+    /// Votes no, which aborts the transaction for all participants.
+    ///
+    /// `reason` is flattened to a single line and truncated to 500 bytes.
     ///
     /// # Errors
     ///
-    /// As [`yes`](Self::yes).
+    /// See [`yes`](Self::yes).
     ///
     /// # Cancellation
     ///
-    /// As [`yes`](Self::yes).
+    /// Same as [`yes`](Self::yes).
     pub async fn no(&self, reason: &str) -> Result<(), Error> {
         self.vote(Some(reason)).await
     }
@@ -199,30 +220,32 @@ impl VoteRequest {
 }
 
 impl DecidedTransaction {
-    /// The transaction's id.
+    /// Returns the transaction's id.
     pub fn id(&self) -> &str {
         &self.participation.key.id
     }
 
-    /// What the coordinator has sent to this participant.
+    /// Returns the data that the coordinator sent to this participant.
     pub fn data(&self) -> &Bytes {
         &self.participation.data
     }
 
-    /// What was decided. All participants are told the same.
+    /// Returns the decision, which is the same for all participants.
     pub fn decision(&self) -> &TransactionDecision {
         &self.decision
     }
 
-    /// Says that this participant has done what was decided, and need not be told again.
+    /// Records that this participant has applied the decision, so that it is not delivered again.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be told again after a restart. This can be called again.
+    /// If the future is dropped, the decision may be delivered again after a restart. It is safe to
+    /// call this again.
     pub async fn mark_applied(&self) -> Result<(), Error> {
         let Participation {
             store, name, key, ..
@@ -231,13 +254,13 @@ impl DecidedTransaction {
     }
 }
 
-/// What a participant has told its user, and is to tell next.
+/// The state of a participant's task stream.
 #[derive(Debug)]
 struct TaskSource {
     store: TransactionStore,
     name: String,
     listing: ChildrenCache,
-    /// What is not decided, by the name of the node.
+    /// The undecided transactions, keyed by node name.
     undecided: BTreeMap<String, UndecidedTransaction>,
     ready: VecDeque<TransactionTask>,
 }
@@ -245,7 +268,7 @@ struct TaskSource {
 #[derive(Debug)]
 struct UndecidedTransaction {
     participation: Participation,
-    /// When its time limit is over; `None` if that was noted, or is beyond what a clock can show.
+    /// The voting deadline. `None` if the timeout was already handled or would overflow `Instant`.
     deadline: Option<Instant>,
 }
 
@@ -293,7 +316,7 @@ impl TaskSource {
         }
     }
 
-    /// Sees what is to be done for these nodes, in the order in which their transactions began.
+    /// Queues the tasks for new or changed inbox nodes, oldest transaction first.
     fn on_nodes_changed(&mut self, names: Vec<String>) {
         let known: BTreeMap<_, _> = self.listing.cached().collect();
         let mut entries: Vec<_> = names
@@ -305,10 +328,10 @@ impl TaskSource {
             let (Some(key), Some((record, data))) =
                 (TransactionStore::parse_key(name), Record::parse(&node.data))
             else {
-                // Without a vote of this participant it is aborted.
+                // This participant will not vote, so the transaction aborts on timeout.
                 tracing::warn!(
                     path = %self.listing.path(), node = %name,
-                    "holds no transaction that this version can read, and is left alone"
+                    "skipping participant node that does not hold a supported transaction record"
                 );
                 continue;
             };
@@ -316,7 +339,7 @@ impl TaskSource {
                 store: self.store.clone(),
                 name: self.name.clone(),
                 key,
-                // Without the buffer that it was received in.
+                // Copy the data so that it does not keep the receive buffer alive.
                 data: Bytes::copy_from_slice(&data),
             };
             let action = record.next_action(&self.name);
@@ -346,7 +369,7 @@ impl TaskSource {
         }
     }
 
-    /// The time limit of a transaction is over: aborts it, unless it is decided.
+    /// Aborts a transaction whose timeout has expired, unless it is already decided.
     async fn on_timeout(&mut self, node: &str) -> Result<(), Error> {
         let Some(transaction) = self.undecided.get_mut(node) else {
             return Ok(());
@@ -355,10 +378,12 @@ impl TaskSource {
         let record = self.store.apply_event(key, Event::Timeout).await?;
         transaction.deadline = None;
         if record.is_some() {
-            // The node of this participant was written with it, and is told of as a change.
+            // The decision was also written to this participant's copy, so the watch will deliver
+            // it.
             return Ok(());
         }
-        // A coordinator deletes the record only when it has a decision, which is in this node by then.
+        // The record is gone. A coordinator deletes it only after the decision has been written to
+        // this copy, so an undecided copy means that the record was deleted externally.
         let copy_path = self.store.copy_path(&self.name, key);
         let is_undecided = match self.store.client.get_data(&copy_path).send().await {
             Ok(node) => {

@@ -1,4 +1,4 @@
-//! What the nodes of a transaction hold, as text that people can read, too.
+//! The human-readable text format of transaction nodes.
 //!
 //! ```text
 //! two-phase commit 1
@@ -9,9 +9,11 @@
 //! abort: 2 apples are left
 //! ```
 //!
-//! The first line has the version of this form. Then comes one line for each participant: `asked`, `yes` or `no`. The last line is the decision,
-//! once there is one: `commit`, `abort` with the reason of the one who said no, or `abort` alone where the time was over. In the node of a
-//! participant an empty line and its data follow.
+//! The first line gives the format version, `mark` is the nonce, and `time limit` is the voting
+//! timeout. Next comes one line per participant, starting with `asked`, `yes` or `no`. Once the
+//! transaction is decided, the last line is `commit`, `abort: <reason>` after a no vote, or a bare
+//! `abort` after a timeout. A participant's copy continues with an empty line and that
+//! participant's data.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,46 +22,46 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-/// The longest time limit that can be written down.
+/// The longest timeout that the format can represent.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_millis(u64::MAX);
 
 const HEADER: &str = "two-phase commit 1";
 const DATA_SEPARATOR: &[u8] = b"\n\n";
 
-/// How many bytes of a reason are kept.
+/// The length to which abort reasons are truncated.
 pub(super) const MAX_REASON_BYTES: usize = 500;
 
-/// Whether the participants of a transaction make their changes. All are told the same.
+/// The outcome of a transaction, which is the same for all participants.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionDecision {
-    /// All said yes, and make their changes.
+    /// All participants voted yes and must make their changes.
     Committed,
-    /// Nobody does.
+    /// The transaction aborted, and no participant makes its change.
     Aborted(AbortReason),
 }
 
-/// Why nobody makes a change.
+/// The reason a transaction aborted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum AbortReason {
-    /// A participant said no.
+    /// A participant voted no.
     VotedNo {
-        /// Which one.
+        /// The name of the participant that voted no.
         participant: String,
-        /// Why, in its own words.
+        /// The reason that the participant gave.
         reason: String,
     },
-    /// The time limit was over before all had voted.
+    /// The timeout expired before all participants had voted.
     TimedOut {
-        /// Whose votes were missing.
+        /// The names of the participants that had not voted.
         participants: Vec<String>,
     },
-    /// Somebody deleted the node of the transaction before there was a decision.
+    /// The transaction's node was deleted before a decision was reached.
     NodeDeleted,
 }
 
 impl TransactionDecision {
-    /// Whether the changes are made.
+    /// Returns `true` if the transaction committed.
     pub fn is_committed(&self) -> bool {
         *self == Self::Committed
     }
@@ -80,11 +82,18 @@ impl fmt::Display for AbortReason {
             Self::VotedNo {
                 participant,
                 reason,
-            } => write!(f, "{participant} said no: {reason}"),
+            } => write!(f, "{participant} voted no: {reason}"),
             Self::TimedOut { participants } => {
-                write!(f, "no vote in time of {}", participants.join(", "))
+                write!(
+                    f,
+                    "timed out waiting for votes from {}",
+                    participants.join(", ")
+                )
             }
-            Self::NodeDeleted => write!(f, "its node was deleted before there was a decision"),
+            Self::NodeDeleted => write!(
+                f,
+                "the transaction node was deleted before a decision was reached"
+            ),
         }
     }
 }
@@ -99,24 +108,24 @@ pub(super) enum Vote {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Decision {
     Commit,
-    /// With the reason of the one who said no; without one the time was over.
+    /// Holds the reason given with a no vote, or `None` after a timeout.
     Abort(Option<String>),
 }
 
-/// A transaction, as far as it has come.
+/// The stored state of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Record {
-    /// Tells this transaction from others that have had the same id.
+    /// Distinguishes this transaction from earlier ones with the same id.
     pub(super) nonce: Uuid,
     pub(super) timeout: Duration,
-    /// By participant. Once given, a vote stays.
+    /// The votes, keyed by participant name. A vote never changes once cast.
     pub(super) votes: BTreeMap<String, Vote>,
-    /// Once made, it stays, and no vote is added any more.
+    /// Final once set. No further votes are accepted after that.
     pub(super) decision: Option<Decision>,
 }
 
 impl Record {
-    /// Reads the data of a node: the record, and what follows it.
+    /// Parses node data into a record and the participant data that follows it.
     pub(super) fn parse(data: &Bytes) -> Option<(Self, Bytes)> {
         let end = data
             .windows(DATA_SEPARATOR.len())
@@ -164,12 +173,12 @@ impl Record {
         Some((record, rest))
     }
 
-    /// What the node of a participant holds.
+    /// Encodes the record followed by a participant's data.
     pub(super) fn encode_with_data(&self, data: &[u8]) -> Bytes {
         [self.to_string().as_bytes(), b"\n", data].concat().into()
     }
 
-    /// The decision, as users are told it.
+    /// Returns the decision in its public form, or `None` if the transaction is undecided.
     pub(super) fn to_decision(&self) -> Option<TransactionDecision> {
         let voters = |vote| {
             let votes = self.votes.iter().filter(move |(_, cast)| **cast == vote);
@@ -210,7 +219,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// A reason as it fits into one line.
+/// Flattens `reason` to a single line and truncates it to `MAX_REASON_BYTES`.
 pub(super) fn sanitize_reason(reason: &str) -> String {
     let mut line = String::new();
     for segment in reason.split(char::is_control) {
@@ -293,7 +302,7 @@ mod tests {
         assert_eq!(record.to_string(), example);
         assert_eq!(
             record.to_decision().unwrap().to_string(),
-            "aborted: stock said no: 2 apples are left"
+            "aborted: stock voted no: 2 apples are left"
         );
     }
 }

@@ -1,39 +1,39 @@
-//! What follows from a vote, or from the end of the time. Pure: what is known of a transaction goes in, what is to be written comes out.
+//! The two-phase commit state machine, free of I/O.
 //!
-//! Each step is the same when it is done twice, so whoever did not hear an answer reads and asks again.
+//! Given a record and an event (a vote or a timeout), it computes the record to write. Transitions
+//! are idempotent, so after a lost reply the caller can reread the record and retry.
 
 use super::record::{Decision, Record, Vote, sanitize_reason};
 
-/// What somebody wants of a transaction.
+/// An input to a transaction's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event<'w> {
-    /// A participant votes yes, or no with a reason.
+    /// A participant's vote: no if `abort_reason` is set, yes otherwise.
     Vote {
         participant: &'w str,
         abort_reason: Option<&'w str>,
     },
-    /// The time limit is over by somebody's clock.
+    /// The timeout expired on the clock of the coordinator or a participant.
     Timeout,
 }
 
-/// What is to be done for it.
+/// The result of applying an event to a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
-    /// Write this, if nothing was written since. All participants are told if it has a decision, otherwise the one who voted.
+    /// Write this record, provided that the stored record has not changed since it was read.
     Write(Record),
-    /// Nothing: it is so, or it comes too late and the decision counts.
+    /// Nothing to write: the event was already applied, or the transaction is already decided.
     Unchanged,
-    /// This participant has said yes before, and others rely on it; or it is none.
+    /// The vote contradicts the participant's earlier yes, or the voter is not a participant.
     Reject,
 }
 
-/// What a participant has to do.
+/// A participant's next step in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ParticipantAction {
     Vote,
-    /// Wait for the votes of others, or for the end of the time.
+    /// Wait for the remaining votes or the timeout.
     Wait,
-    /// Apply the decision.
     Apply,
 }
 
@@ -55,7 +55,8 @@ impl Record {
                 };
                 match next.votes.get_mut(participant) {
                     Some(cast) if *cast == Vote::Pending && is_undecided => *cast = vote,
-                    // A yes after a no comes too late as well: nobody relies on a no.
+                    // The transaction is already decided. A yes after a no is ignored rather than
+                    // rejected, because no participant relies on a no.
                     Some(Vote::Pending | Vote::No) => return Transition::Unchanged,
                     Some(Vote::Yes) if vote == Vote::Yes => return Transition::Unchanged,
                     _ => return Transition::Reject,
@@ -70,7 +71,8 @@ impl Record {
         Transition::Write(next)
     }
 
-    /// Who has to be told of what was written for this wish.
+    /// Returns the participants whose copies must be updated: all of them if the transaction is
+    /// decided, and otherwise only the voter.
     pub(super) fn participants_to_notify<'r>(&'r self, event: Event<'r>) -> Vec<&'r str> {
         match event {
             Event::Vote { participant, .. } if self.decision.is_none() => vec![participant],
@@ -78,7 +80,7 @@ impl Record {
         }
     }
 
-    /// What this participant has to do, if this is what its node says.
+    /// Returns the next step for `participant`, given this copy of the record.
     pub(super) fn next_action(&self, participant: &str) -> ParticipantAction {
         match self.votes.get(participant) {
             _ if self.decision.is_some() => ParticipantAction::Apply,

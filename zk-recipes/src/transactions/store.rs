@@ -1,7 +1,7 @@
-//! Where the nodes of transactions are, and how they are changed through lost connections and sessions.
+//! Storage for transactions, with writes that tolerate connection loss and session expiry.
 //!
-//! Every change of a transaction is one transaction of ZooKeeper, which fails if the record was written since it was read. Whatever becomes of
-//! it, also if nobody knows, the record is read again and says what is left to do.
+//! Each update is a single multi that is conditional on the record's version. After a conflict or
+//! an unknown outcome, the store rereads the record to determine what is left to do.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -16,12 +16,12 @@ use crate::kit::client_views::with_unlimited_retry;
 use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::MAX_DATA_BYTES;
 
-/// What a node takes in such a request beside its path and its data: an access list, mostly.
+/// The per-node overhead in a multi, excluding the path and data. Most of it is the ACL.
 const OP_OVERHEAD_BYTES: usize = 200;
-/// How often the lists are made that servers delete when they are empty.
+/// Bounds the attempts to re-create inboxes, which the server deletes whenever they are empty.
 const MAX_BEGIN_ATTEMPTS: usize = 10;
 
-/// All transactions of a path.
+/// The storage for all transactions under one path.
 #[derive(Clone, Debug)]
 pub(super) struct TransactionStore {
     pub(super) client: Client,
@@ -29,11 +29,11 @@ pub(super) struct TransactionStore {
     path: ZPathBuf,
 }
 
-/// One of them.
+/// The unique identity of a transaction.
 #[derive(Clone, Debug)]
 pub(super) struct TransactionKey {
     pub(super) id: String,
-    /// Of its [`Record`].
+    /// The nonce from the transaction's [`Record`].
     pub(super) nonce: Uuid,
 }
 
@@ -51,7 +51,7 @@ impl TransactionStore {
         self.path.as_path()
     }
 
-    /// Refuses what cannot be the name of a node: an id, or a participant.
+    /// Rejects a transaction id or participant name that is empty or contains a slash.
     pub(super) fn check_name(&self, name: &str) -> Result<(), Error> {
         if name.is_empty() || name.contains('/') {
             let kind = ErrorKind::BadName(name.to_owned());
@@ -60,10 +60,10 @@ impl TransactionStore {
         Ok(())
     }
 
-    /// Where the records are.
+    /// Returns the parent path of all records.
     pub(super) fn records_path(&self) -> ZPathBuf {
         let path = child_path(self.path(), "transactions");
-        ZPathBuf::new(path).expect("a name below a path")
+        ZPathBuf::new(path).expect("`transactions` is a valid node name")
     }
 
     pub(super) fn record_path(&self, id: &str) -> String {
@@ -75,7 +75,7 @@ impl TransactionStore {
         format!("{}/{}", self.record_path(&key.id), key.nonce)
     }
 
-    /// What a participant has to do.
+    /// Returns the path of a participant's inbox, which holds its copies of the records.
     pub(super) fn inbox_path(&self, participant: &str) -> String {
         child_path(self.path(), &format!("participants/{participant}"))
     }
@@ -84,7 +84,7 @@ impl TransactionStore {
         format!("{}/{}.{}", self.inbox_path(participant), key.id, key.nonce)
     }
 
-    /// The key in the name of a participant's node; `None` if somebody else has made it.
+    /// Parses the name of an inbox node. Returns `None` unless it has the form `<id>.<nonce>`.
     pub(super) fn parse_key(name: &str) -> Option<TransactionKey> {
         let (id, nonce) = name.rsplit_once('.')?;
         Some(TransactionKey {
@@ -93,12 +93,15 @@ impl TransactionStore {
         })
     }
 
-    /// Begins a term of a coordinator: what an earlier one has sent, and no server has done yet, begins nothing any more. The term is the
-    /// version of the list of records. So that list stays, unlike the others.
+    /// Starts a new coordinator term, so that in-flight requests from earlier coordinators can no
+    /// longer start a transaction.
+    ///
+    /// The term is the version of `<path>/transactions`. Unlike the inboxes, that node must
+    /// therefore not be a container.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: earlier terms may be over.
+    /// If the future is dropped, earlier terms may or may not have been fenced.
     pub(super) async fn start_term(&self) -> Result<i32, Error> {
         let path = self.records_path();
         loop {
@@ -121,12 +124,14 @@ impl TransactionStore {
         }
     }
 
-    /// Creates all nodes of a transaction, if this is the term of its coordinator still. False if somebody has deleted the list of
-    /// records: there has to be a new term.
+    /// Atomically creates all nodes of a transaction, provided that `term` is still current.
+    ///
+    /// Returns `false` if `<path>/transactions` was deleted, in which case the caller must start a
+    /// new term.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: all of them may be there, or none.
+    /// If the future is dropped, either all of the nodes are created or none.
     pub(super) async fn begin(
         &self,
         id: &str,
@@ -221,13 +226,13 @@ impl TransactionStore {
         Ok(())
     }
 
-    /// The record in the node with this id.
+    /// Parses the data of the record node for transaction `id`.
     pub(super) fn parse(&self, id: &str, data: &Bytes) -> Result<Record, Error> {
         let record = Record::parse(data).map(|(record, _)| record);
         record.ok_or_else(|| Error::new(self.record_path(id), ErrorKind::InvalidTransaction))
     }
 
-    /// The record with this id, and the version of its node.
+    /// Reads the record for transaction `id`, along with its node version.
     pub(super) async fn read(&self, id: &str) -> Result<Option<(Record, i32)>, Error> {
         let path = self.record_path(id);
         match self.client.get_data(&path).send().await {
@@ -237,11 +242,12 @@ impl TransactionStore {
         }
     }
 
-    /// Does what follows from a wish; returns the record as it is then. `None` if there is none any more.
+    /// Applies `event` and returns the resulting record, or `None` if the record no longer exists.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be done, whole or not at all. It can be done again.
+    /// If the future is dropped, the event is applied either completely or not at all. It is safe
+    /// to retry.
     pub(super) async fn apply_event(
         &self,
         key: &TransactionKey,
@@ -266,7 +272,8 @@ impl TransactionStore {
                 Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
                     return Ok(None);
                 }
-                // Somebody else was faster, or the answer was lost: the record says it.
+                // A concurrent write won the race, or the reply was lost. Reread the record to find
+                // out.
                 Err(error)
                     if error.is_bad_version() || error.is_no_node() || error.is_transient() => {}
                 Err(error) => return Err(Error::from_client(self.record_path(&key.id), error)),
@@ -274,7 +281,7 @@ impl TransactionStore {
         }
     }
 
-    /// Writes a record where `version` is, and tells the participants.
+    /// Writes the record, conditional on `version`, and updates the affected participants' copies.
     async fn write(
         &self,
         key: &TransactionKey,
@@ -291,11 +298,12 @@ impl TransactionStore {
         for (copy, read) in copies.iter().zip(read) {
             match results.get(read) {
                 Ok(node) => {
-                    // Where somebody else has written, the data are lost, but the decision is told.
+                    // If the copy was overwritten externally, the participant's data is lost, but
+                    // it still receives the decision.
                     let data = Record::parse(&node.data).map(|(_, data)| data);
                     nodes.push((copy, next.encode_with_data(&data.unwrap_or_default())));
                 }
-                // An operator has given this participant up.
+                // An operator retired this participant and deleted its copy.
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(error),
             }
@@ -313,11 +321,11 @@ impl TransactionStore {
         self.connection.retry_on_read_only(write).await.map(drop)
     }
 
-    /// Forgets a transaction that is decided, and no other that has its id by now.
+    /// Deletes the record of a decided transaction, but never a newer record that reuses its id.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be there still.
+    /// If the future is dropped, the record may or may not have been deleted.
     pub(super) async fn delete_record(&self, key: &TransactionKey) -> Result<(), Error> {
         let path = self.record_path(&key.id);
         loop {
@@ -336,11 +344,11 @@ impl TransactionStore {
         }
     }
 
-    /// Deletes a node with a unique name, unless it is gone.
+    /// Deletes a uniquely named node. Succeeds if the node does not exist.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: it may be there still.
+    /// If the future is dropped, the node may or may not have been deleted.
     pub(super) async fn delete(&self, path: &str) -> Result<(), Error> {
         let delete = || self.client.delete(path).unique_name().idempotent().send();
         match self.connection.retry_on_read_only(delete).await {

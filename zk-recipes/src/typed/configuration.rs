@@ -1,9 +1,10 @@
-//! `Configuration`: the nodes below a path as one value of a program's own type, which follows them.
+//! `Configuration`: a subtree exposed as a single typed value that stays up to date.
 //!
-//! A mirror has the nodes. A task makes a value of each state that the server has had, and never of a half of a transaction: the nodes that a
-//! mirror has changed since it looked last may be some of those that were written together. So the task looks, waits until the mirror has
-//! everything that was done before, and looks again. If nothing is different, the state is one that the server had, because all that had been written
-//! with any part of it would be there by now.
+//! A tree cache holds the nodes, and a background task deserializes them. The cache may have
+//! applied only part of a multi at any given moment, and the task must never publish such a state.
+//! It therefore takes a snapshot, syncs the cache, and takes another snapshot. If the two match,
+//! the state really existed on the server, because the sync would have delivered the rest of any
+//! partially applied multi.
 
 use std::sync::Arc;
 
@@ -25,13 +26,16 @@ use crate::kit::tree_cache::diff::TreeDiff;
 use crate::kit::tree_cache::tree::Tree;
 use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
-/// How far below the path nodes count: as far as JSON may be nested.
+/// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
-/// How often a change may fail in the same way. What is in its way is nothing that this client can see then.
+/// The number of identical conflicts after which an update gives up. By then, the cause must be
+/// something that this client cannot see.
 const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 
-/// The configuration of a service, shared by all who use it: the nodes below a path, as one value of the type `T`. Reading it asks no server. It
-/// follows what others write, through lost connections and sessions.
+/// A shared service configuration, stored as a subtree and exposed as a single value of type `T`.
+///
+/// Reads are served from a local cache, which tracks changes made by other clients and survives
+/// connection loss and session expiry.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -50,41 +54,46 @@ const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 ///
 /// let config = Configuration::<Settings>::start(&client, "/app/config")?;
 /// config.initialize(&Settings { colour: "red".into(), uploads: 5 }).await?;
-/// let settings = config.newest().await?;
+/// let settings = config.fetch_latest().await?;
 /// assert_eq!(settings.uploads, 5);
 ///
-/// // Both are written, or none of them.
-/// let change = |now: &mut Settings| (now.colour, now.uploads) = ("blue".into(), now.uploads * 2);
-/// config.update(change).await?;
+/// // Both keys are written atomically.
+/// config.update(|s| (s.colour, s.uploads) = ("blue".into(), s.uploads * 2)).await?;
 /// assert_eq!(client.get_data("/app/config/colour").await?.data, r#""blue""#);
 ///
 /// let mut changes = config.changes();
 /// while let Some(settings) = changes.next().await {
 ///     match settings {
 ///         Ok(settings) if settings.uploads == 10 => break,
-///         Ok(settings) => println!("now {settings:?}"),
-///         Err(error) => eprintln!("the settings stay as they are: {error}"),
+///         Ok(settings) => println!("new settings: {settings:?}"),
+///         Err(error) => eprintln!("keeping the previous settings: {error}"),
 ///     }
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// # Which nodes there are
+/// # Node layout
 ///
-/// Each key is a node that holds JSON: here `/app/config/colour` has `"red"`, with its quotation marks, and `/app/config/uploads` has `5`. A key that
-/// is a struct or a map may have a node for each of its own keys instead, and then its own data do not count. Ephemeral nodes are no keys. Keys that
-/// `T` does not know are not looked at, and stay as they are.
+/// Each key is a node that holds JSON. In the example, `/app/config/colour` is initialized to
+/// `"red"` (including the quotes) and `/app/config/uploads` to `5`. A struct or map can instead be
+/// stored as one child node per key, in which case the parent's data is ignored. Ephemeral nodes
+/// are never treated as keys. Keys that are unknown to `T` are ignored on reads and preserved on
+/// writes.
 ///
-/// # What is told
+/// # Consistency
 ///
-/// Each value is one that the server has had at one moment: of a transaction, all or nothing is told. Values that follow each other quickly are told
-/// as one, once a server has answered between two changes; so do not keep something here that is written all the time.
+/// Every value reflects a state that existed on the server, so a multi is never partially visible.
+/// Rapid changes are coalesced, and a new value is published only once a server round trip
+/// completes without a further change. This makes the recipe unsuitable for data that is written
+/// continuously.
 ///
-/// When the nodes do not make a `T`, because somebody has written something wrong, [`get`](Self::get) goes on with the last value that was good, and
-/// [`last_error`](Self::last_error), the stream and a warning in the log say which node is to blame.
+/// If the nodes do not deserialize into a `T`, [`get`](Self::get) keeps returning the last valid
+/// value. The error identifies the invalid node, and is reported through
+/// [`last_error`](Self::last_error), the change stream and a logged warning.
 ///
-/// A clone is the same instance. It ends with the last of them, and is a handle of its client, which ends with the last of those.
-#[must_use = "a configuration that is dropped ends"]
+/// Clones share one background task, which stops when the last clone is dropped. A configuration
+/// holds a handle to its client, and so keeps the client alive.
+#[must_use = "dropping a configuration stops it from tracking changes"]
 #[derive(Debug)]
 pub struct Configuration<T> {
     inner: Arc<Inner>,
@@ -92,7 +101,7 @@ pub struct Configuration<T> {
     published: watch::Receiver<Published<T>>,
 }
 
-/// Waits for a value that has everything that was done before.
+/// The reply channel of a `fetch_latest` call.
 type FetchReply<T> = oneshot::Sender<Result<Arc<T>, Error>>;
 
 impl<T> Clone for Configuration<T> {
@@ -107,10 +116,10 @@ impl<T> Clone for Configuration<T> {
 
 #[derive(Debug)]
 struct Inner {
-    /// It waits for a connection.
+    /// Retries until a connection is available.
     client: Client,
     tree_cache: TreeCache,
-    /// Below the topmost node.
+    /// The markers are created under the configuration's root node.
     commit_markers: CommitMarkers,
     task: AbortHandle,
 }
@@ -121,12 +130,12 @@ impl Drop for Inner {
     }
 }
 
-/// What the task says.
+/// The state published by the background task.
 #[derive(Debug)]
 struct Published<T> {
-    /// The last one.
+    /// The most recent valid value.
     last_good: Option<Arc<T>>,
-    /// Why it is not the newest.
+    /// The reason that `last_good` is out of date, if it is.
     last_error: Option<Error>,
 }
 
@@ -140,7 +149,7 @@ impl<T> Clone for Published<T> {
 }
 
 impl<T> Published<T> {
-    /// The newest, whatever it is; `None` before the first.
+    /// Returns the most recent value or error, or `None` if nothing has been published yet.
     fn latest(&self) -> Option<Result<Arc<T>, Error>> {
         let last_good = || self.last_good.clone().map(Ok);
         self.last_error.clone().map(Err).or_else(last_good)
@@ -148,51 +157,62 @@ impl<T> Published<T> {
 }
 
 impl<T> Configuration<T> {
-    /// The topmost node.
+    /// Returns the path of the configuration's root node.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.tree_cache.watcher().path().as_path()
     }
 
-    /// The last value that was good; `None` before the first.
+    /// Returns the most recent valid value, or `None` if none has been loaded yet.
     pub fn get(&self) -> Option<Arc<T>> {
         self.published.borrow().last_good.clone()
     }
 
-    /// Why [`get`](Self::get) does not have what is on the server: the last change made no `T`, or the server refuses that the nodes be read.
-    /// `None` if it has.
+    /// Returns the error that prevents [`get`](Self::get) from returning the current value, if any.
+    ///
+    /// An error is set when the latest change does not deserialize into a `T`, or the server
+    /// refuses to let the client read the nodes.
     pub fn last_error(&self) -> Option<Error> {
         self.published.borrow().last_error.clone()
     }
 
-    /// Whether it follows the server at this moment.
+    /// Returns the state of the underlying cache, which shows whether it is tracking the server.
     pub fn state(&self) -> CacheState {
         self.inner.tree_cache.watcher().state()
     }
 
-    /// The value with everything that was written before this was called, by whatever client. It asks the server. A service begins with it, and looks
-    /// at [`get`](Self::get) from then on, which has this value, too.
+    /// Syncs with the server and returns the latest value.
+    ///
+    /// The value includes every write that any client completed before this call. A service
+    /// typically calls this once at startup and then uses [`get`](Self::get), which is updated
+    /// before this returns.
     ///
     /// # Errors
     ///
-    /// As [`last_error`](Self::last_error): [`Deserialize`](ErrorKind::Deserialize), with the path of the node that is to blame, or of the one that lacks a key;
-    /// [`Request`](ErrorKind::Request); [`Closed`](ErrorKind::Closed). It goes on following the nodes, so this can be called again.
+    /// Returns the same error as [`last_error`](Self::last_error):
+    ///
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the nodes do not form a valid `T`. The error's
+    ///   path is the node that is invalid or lacks a key.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
+    ///
+    /// The configuration keeps tracking the nodes after an error, so the call can be retried.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn fetch_latest(&self) -> Result<Arc<T>, Error> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        // A task that is gone drops the caller.
+        // If the task has stopped, `reply_tx` is dropped and the receive below fails.
         let _ = self.fetch_tx.send(reply_tx);
         reply_rx
             .await
             .unwrap_or_else(|_| Err(closed_error(self.path())))
     }
 
-    /// Follows the configuration: a stream of one's own that yields the present value first, and then each that follows. Values that are over before
-    /// the next one is asked for are left out.
+    /// Returns an independent stream that yields the current value and then each new value.
     ///
-    /// Where the nodes make no `T`, the item is an error that says why, and the stream goes on.
+    /// A slow reader skips intermediate values. If the nodes do not deserialize into a `T`, the
+    /// stream yields the error and continues.
     pub fn changes(&self) -> ConfigurationChanges<T>
     where
         T: Send + Sync + 'static,
@@ -208,15 +228,17 @@ impl<T> Configuration<T> {
 }
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
-    /// Begins to follow the nodes below `path`. Returns at once; [`newest`](Self::newest) waits for the first value.
+    /// Starts tracking the subtree at `path`.
+    ///
+    /// Returns immediately. Use [`fetch_latest`](Self::fetch_latest) to wait for the first value.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with a timer.
+    /// Panics if called outside a tokio runtime with the time driver enabled.
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
         let path =
@@ -247,33 +269,44 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         })
     }
 
-    /// Changes the configuration, and returns it as it is then. All that `change` changes is written in one transaction, and only if everything that
-    /// it was given is still so; otherwise it is called again with the newer value. If it changes nothing, nothing is written.
+    /// Atomically modifies the configuration and returns the new value.
     ///
-    /// Others see the change a moment later, and so does [`get`](Self::get). A change whose answer is lost is made once all the same, as with a
-    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies). Without a server it waits until there is one. A key that somebody else
-    /// adds at the same moment does not count as a change of what was given.
+    /// All modifications made by `change` are written in one multi, which succeeds only if the keys
+    /// that were read are unchanged. On a conflict, `change` is called again with the newer value.
+    /// A key added concurrently by another client is not a conflict. If `change` modifies nothing,
+    /// nothing is written.
+    ///
+    /// The new value becomes visible to other clients and to [`get`](Self::get) shortly afterward.
+    /// The update is applied exactly once even if the reply is lost, as with a
+    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies). While the client is
+    /// disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// * [`Deserialize`](ErrorKind::Deserialize): the nodes make no `T`, so there is nothing to change. Mend the one that is named, for example with a
-    ///   [`Node`](super::Node).
-    /// * [`Serialize`](ErrorKind::Serialize), [`BadName`](ErrorKind::BadName) and [`BadPath`](ErrorKind::BadPath): the new value cannot be written as
-    ///   JSON, or not be read again, or a key of it cannot be the name of a node.
-    /// * [`TooLarge`](ErrorKind::TooLarge): what is different is too much for one transaction.
-    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict): an ephemeral node has the name of a new key.
-    /// * [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an outcome; [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32
-    ///   times.
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the current nodes do not form a valid `T`. Fix
+    ///   the node named in the error first, for example with a [`Node`](super::Node).
+    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or
+    ///   could not be deserialized again.
+    /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
+    ///   node name.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the changes do not fit into one multi.
+    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a new key has the same name as an
+    ///   ephemeral node.
+    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if a node's version has wrapped to -1, which
+    ///   happens once every 2^32 writes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. Its outcome shows whether the update
+    ///   may have been applied.
     ///
     /// # Re-created nodes
     ///
-    /// The update starts again if the top node was deleted and created again. A key's node is
-    /// checked by its version only, so the update misses a replacement with the same version that
-    /// happens after this client's last notification.
+    /// The update restarts if the root node was deleted and re-created. A key's node is checked
+    /// only by its version, so the update does not detect a node that is re-created with the same
+    /// version after this client's last notification.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the configuration may be changed.
+    /// If the future is dropped, the update may or may not have been applied.
     pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<T, Error> {
         let mut conflicts = ConflictCounter::default();
         loop {
@@ -290,15 +323,17 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         }
     }
 
-    /// Writes a first value, with a node for each of its keys; false if there is any key already.
+    /// Writes the initial value, with one node per key.
+    ///
+    /// Returns `false` without writing anything if the configuration already has a key or a value.
     ///
     /// # Errors
     ///
-    /// As [`update`](Self::update).
+    /// Same as [`update`](Self::update).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the nodes may be there.
+    /// If the future is dropped, the nodes may or may not have been created.
     pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
         let (new, mut conflicts) = (self.to_json(value)?, ConflictCounter::default());
         loop {
@@ -325,8 +360,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         })
     }
 
-    /// Whether others can read what is to be written. A number that is infinite, for example, is null in JSON. Once such a thing is written nobody can
-    /// change anything, because there is nothing to begin with.
+    /// Checks that the tree would still deserialize after applying `ops`.
+    ///
+    /// Not every value round-trips: an infinite float, for example, becomes `null` in JSON. Writing
+    /// such a value would block all further updates, because each one starts by reading the current
+    /// value.
     fn check_readable(&self, tree: &Tree, ops: &[Op]) -> Result<(), Error> {
         if !ops.iter().any(Op::is_write) {
             return Ok(());
@@ -337,12 +375,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 ErrorKind::Deserialize(reason) => reason.clone(),
                 _ => return error,
             };
-            let reason = format!("nobody could read what it would be then: {reason}");
+            let reason = format!("the resulting configuration could not be deserialized: {reason}");
             Error::new(error.path(), ErrorKind::Serialize(reason.into()))
         })
     }
 
-    /// Does all steps or none; false if something is not any more as they need it.
+    /// Commits `ops` atomically. Returns `false` on a conflict that the caller should retry.
     async fn commit(
         &self,
         tree: &Tree,
@@ -370,14 +408,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             };
             match result {
                 Ok(true) => return Ok(true),
-                // The top node was deleted after it was read.
+                // The root node was deleted after it was read.
                 Ok(false) => {
                     return unknown_outcome.map_or(Ok(false), |unknown_outcome| {
                         Err(Error::from_write(path, unknown_outcome))
                     });
                 }
-                // The session has ended. Each step that writes needs what is not so any more once it was done: where all can be done now, they were
-                // not.
+                // The session ended. Retrying is safe because each write invalidates its own
+                // precondition, so the retry can succeed only if the first attempt was not applied.
                 Err(error) if error.outcome() == Outcome::Unknown => {
                     unknown_outcome.get_or_insert(error);
                 }
@@ -403,7 +441,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     }
 }
 
-/// Whether something is not as the steps need it.
+/// Returns `true` if `error` means that the precondition of an operation failed.
 fn is_conflict(error: &zk_client::Error) -> bool {
     let conflict_codes = [ErrorCode::NOT_EMPTY, ErrorCode::NO_CHILDREN_FOR_EPHEMERALS];
     error.is_bad_version()
@@ -414,7 +452,7 @@ fn is_conflict(error: &zk_client::Error) -> bool {
             .is_some_and(|code| conflict_codes.contains(&code))
 }
 
-/// How often the same steps have failed.
+/// A count of consecutive conflicts for the same list of operations.
 #[derive(Default)]
 struct ConflictCounter {
     ops: Vec<Op>,
@@ -435,7 +473,7 @@ fn closed_error(path: ZPath<'_>) -> Error {
     Error::new(path.as_str(), ErrorKind::Closed)
 }
 
-/// Whether two states have the same keys, written by the same transactions.
+/// Returns `true` if both trees have the same keys, last written by the same transactions.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     let TreeDiff {
         deleted,
@@ -445,7 +483,7 @@ fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     nodes.all(|node| node.stat().ephemeral_owner.0 != 0)
 }
 
-/// A state that the server had, with everything that was done before.
+/// Returns a state that existed on the server and includes all writes completed before this call.
 async fn consistent_snapshot(
     tree_cache: &TreeCache,
     watcher: &mut TreeCacheWatcher,
@@ -461,7 +499,7 @@ async fn consistent_snapshot(
     }
 }
 
-/// Tells each state as a value, until the client is closed.
+/// Publishes each consistent snapshot as a value until the client is closed.
 async fn run_publisher<T: DeserializeOwned>(
     tree_cache: TreeCache,
     publisher: watch::Sender<Published<T>>,
@@ -484,7 +522,7 @@ async fn run_publisher<T: DeserializeOwned>(
             }
         }
         if let Some((reply_tx, latest)) = reply_tx.take().zip(publisher.borrow().latest()) {
-            // Whoever does not wait any more need not know.
+            // The caller may have stopped waiting.
             let _: Result<_, _> = FetchReply::send(reply_tx, latest);
         }
         let is_running = tokio::select! {
@@ -496,7 +534,7 @@ async fn run_publisher<T: DeserializeOwned>(
             changed = watcher.changed() => changed,
         };
         if !is_running {
-            // The mirror has ended with the client.
+            // The tree cache stopped because the client was closed.
             return publish(&publisher, Err(closed_error(watcher.path().as_path())));
         }
     }
@@ -511,14 +549,20 @@ fn publish<T>(publisher: &watch::Sender<Published<T>>, latest: Result<T, Error>)
             });
         }
         Err(error) => {
-            tracing::warn!(%error, "a configuration stays as it was");
+            tracing::warn!(
+                path = error.path(),
+                %error,
+                "failed to load configuration; keeping the last valid value, if any"
+            );
             publisher.send_modify(|published| published.last_error = Some(error));
         }
     }
 }
 
-/// The values of a [`Configuration`], one after the other. From [`Configuration::changes`]. They end with the configuration, which its streams do not
-/// keep. If the client was closed, an error that says so is the last item.
+/// A stream of [`Configuration`] values, returned by [`Configuration::changes`].
+///
+/// The stream does not keep the configuration alive, and ends when the configuration is dropped. If
+/// the client is closed, the last item is a [`Closed`](ErrorKind::Closed) error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ConfigurationChanges<T> {
@@ -526,7 +570,7 @@ pub struct ConfigurationChanges<T> {
 }
 
 stream! {
-    /// The next value, or why there is none; `None` after the end.
+    /// Waits for the next value or error. Returns `None` once the stream has ended.
     for[T] ConfigurationChanges<T>, Result<Arc<T>, Error>
 }
 

@@ -1,11 +1,12 @@
-//! What the nodes below a path say together, as one value of a program's own type.
+//! A serde deserializer that reads a subtree as a single value.
 //!
-//! * A node with keys below it is a struct or a map of them. Its own data do not count.
-//! * Any other node holds JSON. Without data it is a struct without fields.
-//! * Ephemeral nodes are no keys: they belong to processes, as the receipts of a [`Node`](super::Node) do.
+//! * A node with keys as children is a struct or map, and its data is ignored.
+//! * Any other node holds JSON. A node without data is an empty struct.
+//! * Ephemeral nodes are not keys. They belong to running processes, like the commit markers of a
+//!   [`Node`](super::Node).
 //!
-//! A key that the type does not know is not looked at. An error names the node that is to blame: the one whose JSON does not fit, or the one that
-//! lacks a field.
+//! Keys that are unknown to the target type are ignored. An error carries the path of the node that
+//! has invalid JSON or lacks a field.
 
 use std::fmt;
 
@@ -17,11 +18,11 @@ use serde_json::de::SliceRead;
 use crate::error::{Error, ErrorKind};
 use crate::kit::tree_cache::tree::{Dir, Entry, Tree};
 
-/// What a node holds.
+/// The content of a node, as the deserializer interprets it.
 #[derive(Clone, Copy)]
 pub(super) enum Content<'t> {
     Empty,
-    /// At least one of them is a key.
+    /// The node's children, at least one of which is a key.
     Keys(&'t Dir),
     Json(&'t [u8]),
 }
@@ -39,16 +40,16 @@ impl<'t> Content<'t> {
     }
 }
 
-/// Whether a node belongs to a configuration.
+/// Returns `true` if the node is a configuration key, meaning that it is not ephemeral.
 pub(super) fn is_key(entry: &Entry) -> bool {
     entry.record.stat().ephemeral_owner.0 == 0
 }
 
-/// What the whole tree says.
+/// Deserializes the whole tree into a `T`.
 ///
 /// # Errors
 ///
-/// [`Deserialize`](ErrorKind::Deserialize), with the path of the node that is to blame.
+/// Returns [`Deserialize`](ErrorKind::Deserialize) with the path of the invalid node.
 pub(super) fn from_tree<T: DeserializeOwned>(tree: &Tree) -> Result<T, Error> {
     let root = NodeDeserializer {
         path: tree.path(),
@@ -69,10 +70,10 @@ pub(super) fn from_tree<T: DeserializeOwned>(tree: &Tree) -> Result<T, Error> {
     )
 }
 
-/// Why a node does not say what it should.
+/// A deserialization error with a suggested fix.
 #[derive(Debug)]
 struct DeError {
-    /// `None` until it has gone up to the node where it was found.
+    /// The path of the invalid node. `None` until the error propagates to that node's deserializer.
     path: Option<String>,
     reason: String,
     suggestion: &'static str,
@@ -98,20 +99,21 @@ impl de::Error for DeError {
         Self {
             path: None,
             reason: reason.to_string(),
-            suggestion: "write JSON of the type that it needs, or change the nodes below it",
+            suggestion: "write JSON of the expected type to the node, or fix its child nodes",
         }
     }
 
-    /// Of a node that has keys or nothing: what JSON lacks is an error of its reader.
+    /// Reports a missing child node. A field missing from JSON is reported by `serde_json` instead.
     fn missing_field(field: &'static str) -> Self {
         Self {
-            suggestion: "create a node for it, or for all fields with initialize() if there is none yet",
+            suggestion: "create a node for this field, or call initialize() if the configuration \
+                is empty",
             ..Self::custom(format_args!("missing field `{field}`"))
         }
     }
 }
 
-/// A node from which a value is read.
+/// A deserializer for a node and its descendants.
 struct NodeDeserializer<'t> {
     path: String,
     content: Content<'t>,
@@ -130,7 +132,7 @@ impl<'t> NodeDeserializer<'t> {
         value.map_err(|error| DeError {
             path: Some(self.path.clone()),
             reason: error.to_string(),
-            suggestion: "write JSON of the type that it needs, where text has quotation marks",
+            suggestion: "write JSON of the expected type to the node (strings must be quoted)",
         })
     }
 
@@ -150,12 +152,12 @@ impl<'t> NodeDeserializer<'t> {
     }
 }
 
-macro_rules! of_json_or_keys {
+macro_rules! forward_to_json_or_keys {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'t>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, DeError> {
             match self.content {
                 Content::Json(data) => self.json(data, |json| json.$method($($argument,)* visitor)),
-                _ => visitor.visit_map(self.keys()).map_err(|fault| fault.with_path(&self.path)),
+                _ => visitor.visit_map(self.keys()).map_err(|error| error.with_path(&self.path)),
             }
         }
     )*};
@@ -164,7 +166,7 @@ macro_rules! of_json_or_keys {
 impl<'t> Deserializer<'t> for NodeDeserializer<'t> {
     type Error = DeError;
 
-    of_json_or_keys! {
+    forward_to_json_or_keys! {
         deserialize_any()
         deserialize_bool()
         deserialize_i8()
@@ -228,13 +230,13 @@ impl<'t> Deserializer<'t> for NodeDeserializer<'t> {
         }
     }
 
-    /// Of a key that the type does not know.
+    /// Skips a key that is unknown to the target type, without parsing its data.
     fn deserialize_ignored_any<V: Visitor<'t>>(self, visitor: V) -> Result<V::Value, DeError> {
         visitor.visit_unit()
     }
 }
 
-/// The keys below a node, each with what stands before its name.
+/// Map access over the keys of a node, each paired with its path prefix.
 struct KeyAccess<'t> {
     remaining: Box<dyn Iterator<Item = (&'t str, &'t Entry)> + 't>,
     next_value: Option<NodeDeserializer<'t>>,
@@ -262,15 +264,15 @@ impl<'t> MapAccess<'t> for KeyAccess<'t> {
         let node = self
             .next_value
             .take()
-            .expect("serde asks for the key first");
+            .expect("serde calls `next_key_seed` before `next_value_seed`");
         seed.deserialize(node)
     }
 }
 
-/// The name of a node, as the key of a map: also of one whose keys are numbers.
+/// A deserializer that reads a node name as a map key, including integer and boolean keys.
 struct KeyDeserializer<'t>(&'t str);
 
-macro_rules! number {
+macro_rules! deserialize_from_str {
     ($($method:ident as $number:ty, $visit:ident)*) => {$(
         fn $method<V: Visitor<'t>>(self, visitor: V) -> Result<V::Value, DeError> {
             match self.0.parse::<$number>() {
@@ -284,7 +286,7 @@ macro_rules! number {
 impl<'t> Deserializer<'t> for KeyDeserializer<'t> {
     type Error = DeError;
 
-    number! {
+    deserialize_from_str! {
         deserialize_bool as bool, visit_bool
         deserialize_i8 as i64, visit_i64
         deserialize_i16 as i64, visit_i64
@@ -333,7 +335,8 @@ pub(super) mod tests {
     use super::*;
     use crate::kit::tree_cache::record::Record;
 
-    /// A tree below `/app`, of paths and data. A name that begins with `receipt` is ephemeral.
+    /// Builds a tree rooted at `/app` from `(path, data)` pairs. Nodes whose names start with
+    /// `receipt` are ephemeral.
     pub(crate) fn tree(nodes: &[(&str, &str)]) -> Tree {
         let mut tree = Tree::new(ZPath::new("/app").unwrap());
         for (path, data) in nodes {
@@ -387,7 +390,7 @@ pub(super) mod tests {
             ("/app/limits/1/receipt-a", ""),
             ("/app/limits/20", "null"),
             ("/app/receipt-b", ""),
-            ("/app/of-others", "no JSON"),
+            ("/app/unknown", "not JSON"),
         ];
         assert_eq!(from_tree::<Settings>(&tree(&split)).unwrap(), expected);
         let whole = r#"{"colour": {"mixed": {"red": 7}}, "limits": {"1": 10, "20": null}}"#;

@@ -1,12 +1,13 @@
-//! How a value is written into a node: as JSON, or as a program says.
+//! Serialization formats for typed nodes.
 
 use std::fmt;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How values of the type `T` become the bytes of a [`Node`](super::Node), and bytes become values. [`Json`] does it for every type that serde
-/// knows.
+/// A serialization format for the values of a [`Node`](super::Node).
+///
+/// [`Json`] implements this trait for every type that supports serde.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -16,18 +17,18 @@ use serde::de::DeserializeOwned;
 /// use std::{num::ParseIntError, str};
 /// use zk_recipes::{Format, Node};
 ///
-/// /// Numbers as people write them.
+/// /// Stores a number as decimal text.
 /// #[derive(Clone, Debug)]
 /// struct Decimal;
 ///
 /// impl Format<u32> for Decimal {
 ///     type Error = ParseIntError;
 ///
-///     fn write(&self, value: &u32) -> Result<Vec<u8>, ParseIntError> {
+///     fn serialize(&self, value: &u32) -> Result<Vec<u8>, ParseIntError> {
 ///         Ok(value.to_string().into())
 ///     }
 ///
-///     fn read(&self, data: &[u8]) -> Result<u32, ParseIntError> {
+///     fn deserialize(&self, data: &[u8]) -> Result<u32, ParseIntError> {
 ///         str::from_utf8(data).unwrap_or_default().trim().parse()
 ///     }
 /// }
@@ -38,25 +39,25 @@ use serde::de::DeserializeOwned;
 /// # Ok(()) }
 /// ```
 pub trait Format<T>: Clone + Send + Sync + 'static {
-    /// Why a value cannot be written or read, for people.
+    /// The error returned when serialization or deserialization fails.
     type Error: fmt::Display;
 
-    /// The bytes of a value.
+    /// Serializes `value` into node data.
     ///
     /// # Errors
     ///
-    /// It cannot be written.
+    /// Returns an error if the value cannot be represented in this format.
     fn serialize(&self, value: &T) -> Result<Vec<u8>, Self::Error>;
 
-    /// The value of these bytes.
+    /// Deserializes a value from node data.
     ///
     /// # Errors
     ///
-    /// They are not those of such a value.
+    /// Returns an error if `data` is not a valid encoding of a `T`.
     fn deserialize(&self, data: &[u8]) -> Result<T, Self::Error>;
 }
 
-/// Values as JSON, in one line.
+/// A [`Format`] that stores values as compact, single-line JSON.
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(alias = "JacksonModelSerializer")]
 pub struct Json;

@@ -1,12 +1,10 @@
-//! Nodes that hold values of a program's own types, and a configuration that is made of them.
+//! Typed access to node data: single values, and configurations that span a subtree.
 //!
-//! | question | decided in | pure |
-//! |---|---|---|
-//! | How does a value become bytes? | [`format`](mod@format) | yes |
-//! | One value in one node: who may change it, and from what? | [`node`] | |
-//! | What do the nodes below a path say together? | [`deserializer`] | yes |
-//! | Which nodes have to be written so that they say something else? | [`plan`] | yes |
-//! | Which of the states that go by are told? | [`configuration`], a task | |
+//! * [`format`](mod@format): conversion between values and bytes (no I/O).
+//! * [`node`]: a single value in a single node, with atomic updates.
+//! * [`deserializer`]: deserialization of a subtree into one value (no I/O).
+//! * [`plan`]: the writes needed to change a subtree to a new value (no I/O).
+//! * [`configuration`]: the background task that publishes consistent values of a subtree.
 
 mod configuration;
 mod deserializer;

@@ -1,6 +1,7 @@
-//! `Node`: one value of a program's own type in one node.
+//! `Node`: a typed value stored in a single node.
 //!
-//! The node is that of a [`DistributedAtomicValue`], which knows whether a change was made whose answer was lost.
+//! Built on [`DistributedAtomicValue`], which determines whether a write was applied when its reply
+//! is lost.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -17,7 +18,7 @@ use crate::kit::stream::{Unfold, stream};
 use crate::kit::wait_until;
 use crate::values::DistributedAtomicValue;
 
-/// A node that holds a value of the type `T`: as JSON, or in another [`Format`].
+/// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -36,22 +37,23 @@ use crate::values::DistributedAtomicValue;
 /// let limits = Node::<Limits>::new(&client, "/app/limits")?;
 /// assert_eq!(limits.get().await?, None);
 /// limits.set(&Limits { uploads: 5, is_open: true }).await?;
-/// // Called again with the newer value if somebody else was faster.
-/// let now = limits.update(|limits| limits.uploads += 1).await?;
-/// assert_eq!(now, Some(Limits { uploads: 6, is_open: true }));
+/// // On a conflict, the closure is called again with the newer value.
+/// let updated = limits.update(|limits| limits.uploads += 1).await?;
+/// assert_eq!(updated, Some(Limits { uploads: 6, is_open: true }));
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Nothing is kept here: each question asks the server. Many nodes that belong together are a
-/// [`Configuration`](super::Configuration).
+/// Clones share the same state. The value is not cached, so every read goes to the server. For a
+/// value that spans several nodes, use a [`Configuration`](super::Configuration).
 ///
-/// A change whose answer is lost is made once all the same, as the page of
-/// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies) says. For this there are ephemeral nodes `receipt-<uuid>` below the node.
+/// A write is applied exactly once even if its reply is lost, as described for
+/// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies). This relies on ephemeral child
+/// nodes named `receipt-<uuid>`.
 #[derive(Clone, Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct Node<T, F = Json> {
     value: DistributedAtomicValue,
-    /// It waits for a connection.
+    /// Retries until a connection is available.
     client: Client,
     format: F,
     value_type: PhantomData<fn() -> T>,
@@ -61,22 +63,22 @@ impl<T> Node<T>
 where
     Json: Format<T>,
 {
-    /// A value in the node `path`, as JSON. Nothing is sent.
+    /// Creates a handle to the JSON value at `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::with_format(client, path, Json)
     }
 }
 
 impl<T, F: Format<T>> Node<T, F> {
-    /// A value in the node `path`, in this format. Nothing is sent.
+    /// Creates a handle to the value at `path`, encoded in `format`, without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn with_format<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -90,64 +92,68 @@ impl<T, F: Format<T>> Node<T, F> {
         })
     }
 
-    /// The node.
+    /// Returns the path of the node.
     pub fn path(&self) -> ZPath<'_> {
         self.value.path()
     }
 
-    /// The value now; `None` if there is no node.
+    /// Reads the current value, or returns `None` if the node does not exist.
     ///
     /// # Errors
     ///
-    /// [`Deserialize`](ErrorKind::Deserialize): the node holds something else; [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn get(&self) -> Result<Option<T>, Error> {
         let data = self.value.get().await?;
         data.map(|data| deserialize(&self.format, self.path(), &data))
             .transpose()
     }
 
-    /// Sets the value, whatever the node holds. A missing node is created.
+    /// Sets the value unconditionally, creating the node if it does not exist.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update), and the outcome is unknown whenever the session ends at that moment.
+    /// Same as [`try_update`](Self::try_update), except that the outcome is always unknown if the
+    /// session ends while the write is in flight.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be set.
+    /// If the future is dropped, the value may or may not have been set.
     pub async fn set(&self, value: &T) -> Result<(), Error> {
         self.value.set(self.serialize(value)?).await
     }
 
-    /// Creates the node with this value; false if there is one.
+    /// Creates the node with `value`. Returns `false` if the node already exists.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update).
+    /// Same as [`try_update`](Self::try_update).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the node may be created.
+    /// If the future is dropped, the node may or may not have been created.
     pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
         self.value.initialize(self.serialize(value)?).await
     }
 
-    /// Changes the value, and returns it as it is then; `None` if there is no node. `change` is called again with the newer value if somebody else
-    /// was faster. If it changes nothing, nothing is written.
+    /// Atomically modifies the value and returns the result, or `None` if the node does not exist.
     ///
-    /// Without a server it waits until there is one.
+    /// If another client writes first, `change` is called again with the newer value. If `change`
+    /// leaves the value as it is, nothing is written. While the client is disconnected, this waits
+    /// for it to reconnect.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update).
+    /// Same as [`try_update`](Self::try_update).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be changed.
+    /// If the future is dropped, the update may or may not have been applied.
     pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<Option<T>, Error> {
         let changed = |value: Option<T>| {
             value.map(|mut value| {
@@ -158,18 +164,28 @@ impl<T, F: Format<T>> Node<T, F> {
         self.try_update(changed).await
     }
 
-    /// The same, where `change` decides: it is given `None` if there is no node, and returns `None` if nothing is to be written.
+    /// Atomically replaces the value with the result of `change`, and returns that result.
+    ///
+    /// Works like [`update`](Self::update), except that `change` receives `None` if the node does
+    /// not exist, and can return `None` to skip the write.
     ///
     /// # Errors
     ///
-    /// [`Deserialize`](ErrorKind::Deserialize): the node holds something else, which [`set`](Self::set) replaces;
-    /// [`Serialize`](ErrorKind::Serialize); [`TooLarge`](ErrorKind::TooLarge); [`Closed`](ErrorKind::Closed);
-    /// [`Request`](ErrorKind::Request), with an [outcome](DistributedAtomicValue#lost-replies);
-    /// [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`. Use
+    ///   [`set`](Self::set) to overwrite it.
+    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or could not be
+    ///   deserialized again.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
+    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
+    ///   which happens once every 2^32 writes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. Its
+    ///   [outcome](DistributedAtomicValue#lost-replies) shows whether the update may have been
+    ///   applied.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be changed.
+    /// If the future is dropped, the update may or may not have been applied.
     pub async fn try_update(
         &self,
         mut change: impl FnMut(Option<T>) -> Option<T>,
@@ -185,23 +201,26 @@ impl<T, F: Format<T>> Node<T, F> {
         Ok(new)
     }
 
-    /// Deletes the node, and says whether there was one. See [`DistributedAtomicValue::delete`].
+    /// Deletes the node and returns whether it existed.
+    ///
+    /// See [`DistributedAtomicValue::delete`] for details.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// Same as [`DistributedAtomicValue::delete`].
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the node may be deleted.
+    /// If the future is dropped, the node may or may not have been deleted.
     pub async fn delete(&self) -> Result<bool, Error> {
         self.value.delete().await
     }
 
-    /// Follows the value: a stream that yields the present one first, and then each other one that it is changed to; `None` while there is no
-    /// node. Changes that follow each other quickly are told as one.
+    /// Returns a stream that yields the current value and then each change.
     ///
-    /// What is no such value is told as an error of the kind [`Deserialize`](ErrorKind::Deserialize), and the stream goes on.
+    /// The value is `None` while the node does not exist. Rapid changes are coalesced. If the node
+    /// holds invalid data, the stream yields a [`Deserialize`](ErrorKind::Deserialize) error and
+    /// continues.
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> NodeChanges<T, F> {
         let source = (
@@ -224,23 +243,26 @@ impl<T, F: Format<T>> Node<T, F> {
             |reason: String| Error::new(self.path().as_str(), ErrorKind::Serialize(reason.into()));
         let data = self.format.serialize(value);
         let data = data.map_err(|error| serialize_error(error.to_string()))?;
-        // A number that is infinite, for example, is null in JSON.
+        // Check that the value round-trips. An infinite float, for example, becomes `null` in JSON.
         match self.format.deserialize(&data) {
             Ok(_) => Ok(data.into()),
-            Err(error) => Err(serialize_error(format!("nobody could read it: {error}"))),
+            Err(error) => Err(serialize_error(format!(
+                "the serialized data could not be deserialized: {error}"
+            ))),
         }
     }
 }
 
 fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Result<T, Error> {
     format.deserialize(data).map_err(|error| {
-        let kind = ErrorKind::Deserialize(format!("{error}; set it anew").into());
+        let kind = ErrorKind::Deserialize(format!("{error}; overwrite the node with set()").into());
         Error::new(path.as_str(), kind)
     })
 }
 
-/// The values of a [`Node`], one after the other. From [`Node::changes`]. An error of any kind but [`Deserialize`](ErrorKind::Deserialize) is the last
-/// item.
+/// A stream of [`Node`] values, returned by [`Node::changes`].
+///
+/// The stream ends after any error other than [`Deserialize`](ErrorKind::Deserialize).
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct NodeChanges<T, F = Json> {
@@ -248,7 +270,7 @@ pub struct NodeChanges<T, F = Json> {
 }
 
 stream! {
-    /// The next value, or why there is none; `None` after the end.
+    /// Waits for the next value or error. Returns `None` once the stream has ended.
     for[T, F: Format<T> + Unpin] NodeChanges<T, F>, Result<Option<T>, Error>
 }
 
@@ -277,10 +299,9 @@ impl<T, F: Format<T>> Items<T, F> {
 
 type Source = (Client, ZPathBuf, LastYielded);
 
-/// What was yielded last.
 enum LastYielded {
     Nothing,
-    /// `None`: there was no node.
+    /// The node's data, or `None` if the node did not exist.
     Data(Option<Bytes>),
     Error,
 }

@@ -1,10 +1,12 @@
-//! Which nodes have to be written, so that a configuration says something else.
+//! Planning of the writes that change a configuration from one value to another.
 //!
-//! Only what is different is written, and it keeps its form: a key that has a node of its own is written there, and one that is a part of some
-//! JSON is changed within it. A new key gets one node. Keys that the program's type does not know stay as they are, because a newer version of the
-//! program may need them.
+//! Only changed keys are written, and the existing layout is preserved: a key stored as a node is
+//! written to that node, and a key inside a JSON document is patched in place. A new key becomes a
+//! single node. Keys that are unknown to the application's type are preserved, because a newer
+//! version of the application may need them.
 //!
-//! All other keys that the program has read are checked, so that a change never rests on something that is not so any more.
+//! Every other key that was read gets a version check, so that an update is never based on stale
+//! data.
 
 use std::collections::BTreeSet;
 
@@ -16,17 +18,17 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::tree_cache::record::Record;
 use crate::kit::tree_cache::tree::{Entry, Tree, child_path};
 
-/// The version that servers take for any.
+/// The wildcard version, which matches any node version.
 const ANY_VERSION: i32 = -1;
 
-/// An operation of a transaction, on the node `path`.
+/// A single operation in a multi.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Op {
     pub(super) path: String,
     pub(super) kind: OpKind,
 }
 
-/// The numbers are versions that the node must have.
+/// The type of an operation. Each `i32` is the expected node version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OpKind {
     Check(i32),
@@ -40,7 +42,7 @@ impl Op {
         !matches!(self.kind, OpKind::Check(_))
     }
 
-    /// How many bytes of data it writes.
+    /// Returns the number of data bytes that the operation writes.
     pub(super) fn data_len(&self) -> usize {
         match &self.kind {
             OpKind::Create(data) | OpKind::Set(_, data) => data.len(),
@@ -58,16 +60,19 @@ impl Op {
     }
 }
 
-/// What it takes to say `new` where `old` was read, or nothing was.
+/// Returns the operations that change the configuration from `old` to `new`.
+///
+/// `old` is `None` when initializing a configuration.
 ///
 /// # Errors
 ///
-/// A key cannot be the name of a node; an ephemeral node is in the way; [`VersionWrapped`](ErrorKind::VersionWrapped).
+/// Fails if a key is not a valid node name or collides with an ephemeral node, or with
+/// [`VersionWrapped`](ErrorKind::VersionWrapped) if a node to be written has version -1.
 pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<Op>, Error> {
     let mut planner = Planner(Vec::new());
     let path = tree.path();
     match (tree.root(), new) {
-        // The topmost node has its keys below it from the start.
+        // A new root gets one child per key instead of a single JSON document.
         (None, Value::Object(keys)) => {
             planner.add(&path, OpKind::Create(String::new()));
             for (name, value) in keys {
@@ -90,14 +95,14 @@ fn key_path(parent: &str, name: &str) -> Result<String, Error> {
     }
 }
 
-/// The tree when all steps are done. What it says of its nodes beside their data means nothing.
+/// Returns the tree that results from applying `ops`. The stats in the result are not accurate.
 pub(super) fn simulate(tree: &Tree, ops: &[Op]) -> Tree {
     let mut tree = tree.clone();
     for Op { path, kind } in ops {
         match kind {
             OpKind::Check(_) => {}
             OpKind::Create(data) | OpKind::Set(_, data) => {
-                // With its own number the node keeps what is below it.
+                // Keep the existing stat, because a different czxid would drop the node's children.
                 let stat = tree.get(path).map(|entry| entry.record.stat());
                 let stat = stat.unwrap_or_default();
                 tree.set(path, |name| Record::new(name, &stat, data.as_bytes()));
@@ -178,21 +183,22 @@ impl Planner {
         Ok(())
     }
 
-    /// Also what is no key: nothing can stay below a node that goes.
+    /// Deletes all descendants, including ephemeral ones, so that the node itself can be deleted.
     fn delete_descendants(&mut self, path: &str, entry: &Entry) {
         let children = entry.children.as_deref();
         for entry in children.into_iter().flat_map(|dir| dir.entries()) {
             let path = child_path(path, entry.record.name());
             self.delete_descendants(&path, entry);
             let version = entry.record.stat().version;
-            // Whoever has an ephemeral node writes it all the time.
+            // The owner of an ephemeral node may write to it at any time, so skip the version
+            // check.
             let version = if is_key(entry) { version } else { ANY_VERSION };
             self.add(&path, OpKind::Delete(version));
         }
     }
 }
 
-/// Changes `value` as `old` was changed to become `new`. What neither of them has stays.
+/// Applies the difference between `old` and `new` to `value`, preserving keys that are in neither.
 fn patch(value: &mut Value, old: Option<&Value>, new: &Value) {
     match (&mut *value, old, new) {
         (Value::Object(value), Some(Value::Object(old)), Value::Object(new)) => {
@@ -274,13 +280,14 @@ mod tests {
     fn key_must_be_valid_unoccupied_node_name() {
         let tree = tree(&[("/app", ""), ("/app/receipt-1", "")]);
         for (name, expected) in [
-            ("a/b", "a/b"),
-            ("", "no name"),
-            ("..", "path"),
-            ("receipt-1", "in the way"),
+            ("a/b", r#"BadName("a/b")"#),
+            ("", r#"BadName("")"#),
+            ("..", "BadPath"),
+            ("receipt-1", "NodeKindConflict"),
         ] {
             let error = plan(&tree, None, &json!({ name: 1 })).unwrap_err();
-            assert!(error.to_string().contains(expected), "{error}");
+            let kind = format!("{:?}", error.kind());
+            assert!(kind.starts_with(expected), "{error}");
         }
     }
 }

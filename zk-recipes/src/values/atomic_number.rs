@@ -1,7 +1,7 @@
-//! `DistributedAtomicLong` and `DistributedAtomicInteger`: numbers that many clients add to.
+//! `DistributedAtomicLong` and `DistributedAtomicInteger`: atomic counters shared between clients.
 //!
-//! The bytes are Curator's: eight or four of them, the most significant first, with a sign. A missing or empty node is zero, and what is behind
-//! the number is ignored.
+//! The encoding matches Curator's: a signed big-endian integer of eight or four bytes. A missing or
+//! empty node counts as zero, and trailing bytes are ignored.
 
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
@@ -10,7 +10,7 @@ use super::atomic_value::DistributedAtomicValue;
 use crate::error::{Error, ErrorKind};
 use crate::locks::InterProcessMutex;
 
-macro_rules! number {
+macro_rules! atomic_number {
     ($(#[$attr:meta])* $name:ident, $number:ident) => {
         $(#[$attr])*
         #[derive(Clone, Debug)]
@@ -19,17 +19,19 @@ macro_rules! number {
         }
 
         impl $name {
-            /// A number in the node `path`. Nothing is sent.
+            /// Creates a handle to the counter at `path` without contacting the server.
             ///
             /// # Errors
             ///
-            /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+            /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
             pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
                 let value = DistributedAtomicValue::new(client, path)?;
                 Ok(Self { value })
             }
 
-            /// Has changes take this lock when others were faster for several times: see [`DistributedAtomicValue::promote_to`].
+            /// Makes updates acquire `lock` after repeated conflicts.
+            ///
+            /// See [`DistributedAtomicValue::promote_to`] for details.
             #[doc(alias = "PromotedToLock")]
             #[must_use]
             pub fn promote_to(self, lock: &InterProcessMutex) -> Self {
@@ -38,26 +40,28 @@ macro_rules! number {
                 }
             }
 
-            /// The node.
+            /// Returns the path of the counter's node.
             pub fn path(&self) -> ZPath<'_> {
                 self.value.path()
             }
 
-            /// The number now; zero if there is no node.
+            /// Reads the current value, or returns zero if the node does not exist.
             ///
             /// # Errors
             ///
-            /// [`InvalidCounter`](ErrorKind::InvalidCounter): the node holds something else; [`Closed`](ErrorKind::Closed);
-            /// [`Request`](ErrorKind::Request).
+            /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node's data is too short to
+            ///   be a counter.
+            /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](ErrorKind::Request) if the request fails.
             ///
             /// # Cancellation
             ///
-            /// Safe.
+            /// Cancel safe.
             pub async fn get(&self) -> Result<$number, Error> {
-                self.read(self.value.get().await?.as_deref())
+                self.decode(self.value.get().await?.as_deref())
             }
 
-            fn read(&self, data: Option<&[u8]>) -> Result<$number, Error> {
+            fn decode(&self, data: Option<&[u8]>) -> Result<$number, Error> {
                 let data = data.unwrap_or_default();
                 match data.first_chunk() {
                     Some(number) => Ok($number::from_be_bytes(*number)),
@@ -70,69 +74,79 @@ macro_rules! number {
                 }
             }
 
-            /// Adds to the number, and returns what it is then. To subtract, add a negative number.
+            /// Atomically adds `delta` and returns the new value.
             ///
-            /// Without a server it waits until there is one.
+            /// Pass a negative `delta` to subtract. While the client is disconnected, this waits
+            /// for it to reconnect.
             ///
             /// # Errors
             ///
-            /// [`OutOfRange`](ErrorKind::OutOfRange) and [`InvalidCounter`](ErrorKind::InvalidCounter): nothing was changed;
-            /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an
-            /// [outcome](DistributedAtomicValue#lost-replies); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
+            /// * [`OutOfRange`](ErrorKind::OutOfRange) if the result would overflow. The counter is
+            ///   unchanged.
+            /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node's data is too short to
+            ///   be a counter. The node is unchanged.
+            /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to
+            ///   -1, which happens once every 2^32 writes.
+            /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](ErrorKind::Request) if a request fails. Its
+            ///   [outcome](DistributedAtomicValue#lost-replies) shows whether the update may have
+            ///   been applied.
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: it may be added.
+            /// If the future is dropped, `delta` may or may not have been added.
             #[doc(alias("subtract", "AtomicValue", "postValue"))]
             pub async fn add(&self, delta: $number) -> Result<$number, Error> {
-                let sum = self.update(|now| {
-                    let out = || Error::new(self.path().as_str(), ErrorKind::OutOfRange);
-                    now.checked_add(delta).map(Some).ok_or_else(out)
+                let sum = self.update(|current| {
+                    let overflow = || Error::new(self.path().as_str(), ErrorKind::OutOfRange);
+                    current.checked_add(delta).map(Some).ok_or_else(overflow)
                 });
-                Ok(sum.await?.expect("there always is a sum"))
+                Ok(sum.await?.expect("the closure never returns `Ok(None)`"))
             }
 
-            /// Adds one, and returns what the number is then.
+            /// Atomically adds one and returns the new value.
             ///
             /// # Errors
             ///
-            /// As [`add`](Self::add).
+            /// Same as [`add`](Self::add).
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: it may be added.
+            /// If the future is dropped, the counter may or may not have been incremented.
             pub async fn increment(&self) -> Result<$number, Error> {
                 self.add(1).await
             }
 
-            /// Subtracts one, and returns what the number is then.
+            /// Atomically subtracts one and returns the new value.
             ///
             /// # Errors
             ///
-            /// As [`add`](Self::add).
+            /// Same as [`add`](Self::add).
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: it may be subtracted.
+            /// If the future is dropped, the counter may or may not have been decremented.
             pub async fn decrement(&self) -> Result<$number, Error> {
                 self.add(-1).await
             }
 
-            /// Changes the number to what `change` makes of it, which is called again with the newer one if somebody else was faster. Returns
-            /// what the number is then, or `None` if `change` did: nothing is changed then.
+            /// Atomically replaces the value with the result of `change`, and returns that result.
+            ///
+            /// If `change` returns `None`, nothing is written. If another client writes first,
+            /// `change` is called again with the newer value.
             ///
             /// # Errors
             ///
-            /// As [`add`](Self::add).
+            /// Same as [`add`](Self::add).
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: the number may be changed.
+            /// If the future is dropped, the update may or may not have been applied.
             pub async fn try_update(
                 &self,
                 mut change: impl FnMut($number) -> Option<$number>,
             ) -> Result<Option<$number>, Error> {
-                self.update(|now| Ok(change(now))).await
+                self.update(|current| Ok(change(current))).await
             }
 
             async fn update(
@@ -140,55 +154,58 @@ macro_rules! number {
                 mut change: impl FnMut($number) -> Result<Option<$number>, Error>,
             ) -> Result<Option<$number>, Error> {
                 let mut new = None;
-                let updated = self.value.update(|now| {
-                    new = change(self.read(now)?)?;
+                let updated = self.value.update(|current| {
+                    new = change(self.decode(current)?)?;
                     Ok(new.map(|new| new.to_be_bytes().to_vec().into()))
                 });
                 updated.await?;
                 Ok(new)
             }
 
-            /// Sets the number if it is `expected`; whether it was. A node that is missing is zero here; for Curator it is no number, and
-            /// its `compareAndSet` fails.
+            /// Sets the counter to `new` if it equals `expected`, and returns whether it was set.
+            ///
+            /// A missing node counts as zero. This differs from Curator, whose `compareAndSet`
+            /// fails if the node is missing.
             ///
             /// # Errors
             ///
-            /// As [`add`](Self::add).
+            /// Same as [`add`](Self::add).
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: the number may be set.
+            /// If the future is dropped, the counter may or may not have been set.
             pub async fn compare_and_set(
                 &self,
                 expected: $number,
                 new: $number,
             ) -> Result<bool, Error> {
-                let set = self.try_update(|now| (now == expected).then_some(new));
+                let set = self.try_update(|current| (current == expected).then_some(new));
                 Ok(set.await?.is_some())
             }
 
-            /// Creates the node with this number; false if there is one.
+            /// Creates the node with the value `number`. Returns `false` if the node already
+            /// exists.
             ///
             /// # Errors
             ///
-            /// As [`add`](Self::add).
+            /// Same as [`add`](Self::add).
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: the node may be created.
+            /// If the future is dropped, the node may or may not have been created.
             pub async fn initialize(&self, number: $number) -> Result<bool, Error> {
                 self.value.initialize(number.to_be_bytes().to_vec()).await
             }
 
-            /// Sets the number, whatever the node holds.
+            /// Sets the counter unconditionally, overwriting any data in the node.
             ///
             /// # Errors
             ///
-            /// As [`DistributedAtomicValue::set`].
+            /// Same as [`DistributedAtomicValue::set`].
             ///
             /// # Cancellation
             ///
-            /// *Unknown outcome*: the number may be set.
+            /// If the future is dropped, the counter may or may not have been set.
             #[doc(alias = "forceSet")]
             #[doc(alias = "trySet")]
             pub async fn set(&self, number: $number) -> Result<(), Error> {
@@ -198,8 +215,10 @@ macro_rules! number {
     };
 }
 
-number! {
-    /// A number of 64 bits that many clients add to, each time exactly once. It uses the same node as Curator's `DistributedAtomicLong`.
+atomic_number! {
+    /// A 64-bit counter shared between clients, with updates that are applied exactly once.
+    ///
+    /// Uses the same node format as Curator's `DistributedAtomicLong`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -211,22 +230,24 @@ number! {
     /// let stock = DistributedAtomicLong::new(&client, "/shop/stock")?;
     /// assert_eq!(stock.add(10).await?, 10);
     /// assert_eq!(stock.decrement().await?, 9);
-    /// // Not more than there are.
+    /// // Take 12 only if enough are in stock.
     /// assert_eq!(stock.try_update(|left| (left >= 12).then(|| left - 12)).await?, None);
-    /// // `add` fails rather than to leave the range. This stops at its end.
-    /// let most = stock.try_update(|left| Some(left.saturating_add(i64::MAX)));
-    /// assert_eq!(most.await?, Some(i64::MAX));
+    /// // `add` fails on overflow. Use `try_update` to saturate instead.
+    /// let saturated = stock.try_update(|left| Some(left.saturating_add(i64::MAX)));
+    /// assert_eq!(saturated.await?, Some(i64::MAX));
     /// # Ok(()) }
     /// ```
     ///
-    /// What happens when replies are lost, and which nodes there are, is on the page of
-    /// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies). A clone is the same instance.
+    /// See [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies) for how lost replies are
+    /// handled and which extra nodes this creates. Clones share the same state.
     DistributedAtomicLong, i64
 }
 
-number! {
-    /// A number of 32 bits that many clients add to, each time exactly once. It uses the same node as Curator's `DistributedAtomicInteger`, whose
-    /// bytes are those of a [`SharedCount`](crate::SharedCount).
+atomic_number! {
+    /// A 32-bit counter shared between clients, with updates that are applied exactly once.
+    ///
+    /// Uses the same node format as Curator's `DistributedAtomicInteger`, which is also the format
+    /// of a [`SharedCount`](crate::SharedCount).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -241,7 +262,7 @@ number! {
     /// # Ok(()) }
     /// ```
     ///
-    /// What happens when replies are lost, and which nodes there are, is on the page of
-    /// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies). A clone is the same instance.
+    /// See [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies) for how lost replies are
+    /// handled and which extra nodes this creates. Clones share the same state.
     DistributedAtomicInteger, i32
 }

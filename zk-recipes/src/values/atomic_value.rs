@@ -1,7 +1,8 @@
-//! `DistributedAtomicValue`: bytes of which each follows from those before, and that no lost reply changes twice.
+//! `DistributedAtomicValue`: a byte string with atomic updates that are never applied twice.
 //!
-//! A change is a transaction that writes the value, if it has the version that was read, and a receipt: an ephemeral node below the value, which
-//! only this client writes. Where the answer is lost, the receipt shows whether the change was made.
+//! Each update is a multi that writes both the value, conditional on the version that was read, and
+//! a commit marker. The marker is an ephemeral child node that only this client writes, so after a
+//! lost reply it shows whether the update was applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,15 @@ use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
 use crate::kit::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
 
-/// How often somebody else may be faster before the lock is taken.
+/// The number of conflicts after which an update acquires the promotion lock.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
-/// How long to wait for the lock before another attempt without it: whoever holds it for other work keeps nobody from a change.
+/// How long to wait for the lock before retrying without it, so that a client holding the lock for
+/// unrelated work cannot block updates.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes that many clients change at the same time, each from what it was. It uses the same node as Curator's `DistributedAtomicValue`.
+/// A byte string shared between clients, with atomic read-modify-write updates.
+///
+/// Uses the same node format as Curator's `DistributedAtomicValue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -36,7 +40,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// let names = DistributedAtomicValue::new(&client, "/app/names")?;
 /// assert_eq!(names.get().await?, None);
 /// assert!(names.initialize("ada").await?);
-/// // Called again with the newer value if somebody else was faster.
+/// // On a conflict, the closure is called again with the newer value.
 /// let joined = names.try_update(|names| {
 ///     let names = String::from_utf8_lossy(names.unwrap_or_default());
 ///     (!names.contains("ben")).then(|| format!("{names},ben"))
@@ -46,18 +50,25 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Its changes are made one after the other, so the tasks of a process do not get into each other's way.
+/// Clones share the same state. Their updates run one at a time, so tasks in the same process do
+/// not conflict with each other.
 ///
 /// # Lost replies
 ///
-/// A change whose answer is lost is looked up, and made if it was not. So it is made once, and its outcome is known. Only if the session ends, or
-/// the client is closed, before it could be looked up, the outcome may stay unknown. Then the error is of the kind
-/// [`Request`](ErrorKind::Request), and the [`outcome`](zk_client::Error::outcome) of its [`client_error`](Error::client_error) is
-/// [`Unknown`](Outcome::Unknown). After any other error nothing was changed.
+/// If the reply to an update is lost, the client checks whether the update was applied and retries
+/// only if it was not. The update is therefore applied exactly once. The outcome can remain unknown
+/// only if the session ends or the client is closed before that check completes. In that case the
+/// error kind is [`Request`](ErrorKind::Request), and the [`outcome`](zk_client::Error::outcome) of
+/// its [`client_error`](Error::client_error) is [`Unknown`](Outcome::Unknown). Any other error
+/// means that the value was not changed.
 ///
-/// For this a client keeps an ephemeral node below the value while it has the instance, `receipt-<uuid>`. It needs the permission to create it, and
-/// who wants to delete the value has to delete what is below it, too, as [`delete`](Self::delete) does. The value's node must not be a container: servers delete those when nothing
-/// is below them any more.
+/// The check relies on a commit marker: an ephemeral child node named `receipt-<uuid>` that the
+/// client keeps until the instance is dropped. This has three consequences:
+///
+/// * The client needs permission to create children of the value's node.
+/// * Deleting the value requires deleting the markers too, which [`delete`](Self::delete) does.
+/// * The value's node must not be a container, because the server would delete it once the last
+///   marker is gone.
 #[derive(Clone, Debug)]
 pub struct DistributedAtomicValue {
     inner: Arc<Inner>,
@@ -67,30 +78,30 @@ pub struct DistributedAtomicValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// For questions that fail without a server.
+    /// The client for plain reads. Retries for a limited time.
     query_client: Client,
     path: ZPathBuf,
     commit_markers: CommitMarkers,
-    /// Whoever has it changes the value. Others of this process would only make it try again.
+    /// Held during each write, because concurrent local updates would only conflict and retry.
     update_mutex: Mutex<()>,
 }
 
-/// What has to be there for a change to be made.
+/// The state that the node must be in for a write to succeed.
 #[derive(Clone, Copy, Debug)]
 enum Precondition {
     Absent,
-    /// This version of the node with this czxid.
+    /// The node has this version and czxid.
     Version(i32, Zxid),
-    /// Any value.
+    /// The node exists, with any version.
     Exists,
 }
 
 impl DistributedAtomicValue {
-    /// A value in the node `path`. Nothing is sent.
+    /// Creates a handle to the value at `path` without contacting the server.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let (path, client, query_client) = (
             parse_path(path)?,
@@ -110,10 +121,13 @@ impl DistributedAtomicValue {
         })
     }
 
-    /// Has changes take this lock when others were faster for several times, so that those who do so have their turn one after the other. They go
-    /// on without it if it is not to be had for ten seconds. Java programs take the same lock if its path is that of their `PromotedToLock`.
+    /// Makes updates acquire `lock` after repeated conflicts, so that contending clients take
+    /// turns.
     ///
-    /// Do not change the value while you hold the lock yourself.
+    /// If the lock cannot be acquired within ten seconds, the update is retried without it. Java
+    /// programs share the lock if their `PromotedToLock` uses the same path.
+    ///
+    /// Do not update the value while holding the lock yourself.
     #[doc(alias = "PromotedToLock")]
     #[must_use]
     pub fn promote_to(self, lock: &InterProcessMutex) -> Self {
@@ -123,20 +137,21 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// The node.
+    /// Returns the path of the value's node.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.path.as_path()
     }
 
-    /// The value now; `None` if there is no node.
+    /// Reads the current value, or returns `None` if the node does not exist.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if the request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub async fn get(&self) -> Result<Option<Bytes>, Error> {
         match self.inner.query_client.get_data(self.path()).send().await {
             Ok(node) => Ok(Some(node.data)),
@@ -145,19 +160,24 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// Changes the value to what `change` makes of it, which is called again with the newer one if somebody else was faster. Returns what the value
-    /// is then, or `None` if `change` did: nothing is changed then.
+    /// Atomically replaces the value with the result of `change`, and returns that result.
     ///
-    /// Without a server it waits until there is one.
+    /// `change` receives `None` if the node does not exist, and can return `None` to skip the
+    /// write. If another client writes first, `change` is called again with the newer value. While
+    /// the client is disconnected, this waits for it to reconnect.
     ///
     /// # Errors
     ///
-    /// [`TooLarge`](ErrorKind::TooLarge); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), with an
-    /// [outcome](Self#lost-replies); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
+    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
+    ///   which happens once every 2^32 writes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. Its [outcome](Self#lost-replies) shows
+    ///   whether the update may have been applied.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be changed.
+    /// If the future is dropped, the update may or may not have been applied.
     #[doc(alias = "trySet")]
     pub async fn try_update<D: IntoData>(
         &self,
@@ -167,7 +187,7 @@ impl DistributedAtomicValue {
             .await
     }
 
-    /// The same, with a change that may fail.
+    /// Updates the value like `try_update`, but with a fallible `change`.
     pub(crate) async fn update(
         &self,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
@@ -198,17 +218,17 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// What there is, with everything that was done before.
+    /// Syncs and then reads the node, so that the result includes all previously completed writes.
     async fn read(&self) -> Result<Option<NodeData>, Error> {
         let client = &self.inner.client;
-        // One after the other on the wire, in one round trip.
+        // Pipeline the sync and the read, so that they take one round trip.
         let read = async || {
             let (synced, read) = tokio::join!(async { client.sync(self.path()).await }, async {
                 client.get_data(self.path()).send().await
             });
             synced.and(read)
         };
-        // A server that is cut off from the others refuses the first.
+        // A read-only server, partitioned from the quorum, rejects the sync.
         match ConnectionMonitor::new(client)
             .retry_on_read_only(read)
             .await
@@ -219,7 +239,7 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// Writes the value if what has to be there is; whether it was.
+    /// Writes `new` if `precondition` holds, and returns whether it was written.
     async fn write(&self, precondition: Precondition, new: &Bytes) -> Result<bool, Error> {
         let path = self.path();
         let new = check_size(path, new.clone())?;
@@ -256,7 +276,8 @@ impl DistributedAtomicValue {
                 Precondition::Exists => error.is_no_node(),
             };
             match precondition {
-                // The session has ended. What needs a certain version, or nothing, cannot be done twice: where it can be done now, it was not.
+                // The session ended. Retrying is safe because these writes invalidate their own
+                // precondition, so the retry can succeed only if the first attempt was not applied.
                 Precondition::Absent | Precondition::Version(..)
                     if error.outcome() == Outcome::Unknown =>
                 {
@@ -285,16 +306,17 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// Sets the value if it is `expected`; whether it was. A node that is missing has no value: for that there is
-    /// [`initialize`](Self::initialize).
+    /// Sets the value to `new` if it equals `expected`, and returns whether it was set.
+    ///
+    /// A missing node never matches. Use [`initialize`](Self::initialize) to create it.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update).
+    /// Same as [`try_update`](Self::try_update).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be set.
+    /// If the future is dropped, the value may or may not have been set.
     pub async fn compare_and_set(
         &self,
         expected: impl IntoData,
@@ -305,29 +327,30 @@ impl DistributedAtomicValue {
         Ok(set.await?.is_some())
     }
 
-    /// Creates the node with this value; false if there is one.
+    /// Creates the node with `value`. Returns `false` if the node already exists.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update).
+    /// Same as [`try_update`](Self::try_update).
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the node may be created.
+    /// If the future is dropped, the node may or may not have been created.
     pub async fn initialize(&self, value: impl IntoData) -> Result<bool, Error> {
         let _guard = self.inner.update_mutex.lock().await;
         self.write(Precondition::Absent, &value.into_data()).await
     }
 
-    /// Sets the value, whatever it was.
+    /// Sets the value unconditionally, creating the node if it does not exist.
     ///
     /// # Errors
     ///
-    /// As [`try_update`](Self::try_update). The outcome is unknown whenever the session ends at that moment.
+    /// Same as [`try_update`](Self::try_update), except that the outcome is always unknown if the
+    /// session ends while the write is in flight.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be set.
+    /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "forceSet")]
     pub async fn set(&self, value: impl IntoData) -> Result<(), Error> {
         let value = value.into_data();
@@ -338,17 +361,21 @@ impl DistributedAtomicValue {
         Ok(())
     }
 
-    /// Deletes the node, with the receipts of all who change it, and says whether there was one. A node that somebody makes in its place
-    /// afterwards stays, also if the answer is lost and the request is repeated. The exception is
-    /// a node that replaces it between the read and the delete of one attempt.
+    /// Deletes the node along with all clients' commit markers, and returns whether it existed.
+    ///
+    /// A node that is later re-created at the same path is not deleted, even if the reply is lost
+    /// and the request is retried. The exception is a node that is re-created between the read and
+    /// the delete of a single attempt.
     ///
     /// # Errors
     ///
-    /// [`Request`](ErrorKind::Request): there are other nodes below it, for example; [`Closed`](ErrorKind::Closed).
+    /// * [`Request`](ErrorKind::Request) if a request fails, for example with `NotEmpty` because
+    ///   the node has other children.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the node may be deleted.
+    /// If the future is dropped, the node may or may not have been deleted.
     pub async fn delete(&self) -> Result<bool, Error> {
         let _guard = self.inner.update_mutex.lock().await;
         let (client, path) = (&self.inner.client, self.path());

@@ -1,4 +1,5 @@
-//! `CachedAtomicLong` and `CachedAtomicInteger`: numbers that are each given out once, most of them without a request.
+//! `CachedAtomicLong` and `CachedAtomicInteger`: unique number generators that reserve numbers in
+//! blocks, so that most calls need no request.
 
 use std::num::{NonZeroU16, NonZeroU32};
 use std::ops::RangeInclusive;
@@ -9,55 +10,62 @@ use tokio::sync::Mutex;
 use super::atomic_number::{DistributedAtomicInteger, DistributedAtomicLong};
 use crate::error::Error;
 
-macro_rules! cached {
+macro_rules! cached_atomic {
     ($(#[$attr:meta])* $name:ident, $shared:ident, $number:ident, $block:ident) => {
         $(#[$attr])*
         #[derive(Clone, Debug)]
         pub struct $name {
             number: $shared,
             block_size: $block,
-            /// Those that are not given out yet.
-            left: Arc<Mutex<RangeInclusive<$number>>>,
+            /// The unused numbers in the current block.
+            remaining: Arc<Mutex<RangeInclusive<$number>>>,
         }
 
         impl $name {
-            /// Takes `block_size` numbers at a time. Nothing is sent.
+            /// Creates a generator that reserves `block_size` numbers at a time from `number`.
+            ///
+            /// Does not contact the server.
             #[doc(alias = "cacheFactor")]
             pub fn new(number: &$shared, block_size: $block) -> Self {
                 Self {
                     number: number.clone(),
                     block_size,
-                    // None.
-                    left: Arc::new(Mutex::new(RangeInclusive::new(1, 0))),
+                    // Start with an empty range.
+                    remaining: Arc::new(Mutex::new(RangeInclusive::new(1, 0))),
                 }
             }
 
-            /// The next number.
+            /// Returns the next number, reserving a new block if the current one is used up.
             ///
             /// # Errors
             ///
-            #[doc = concat!("As [`", stringify!($shared), "::add`]. Where the outcome is unknown, a block may be lost; ask again for a number of")]
-            /// the next one.
+            #[doc = concat!("Same as [`", stringify!($shared), "::add`].")]
+            /// If the outcome is unknown, a block of numbers may be skipped. Call this again to
+            /// reserve a new block.
             ///
             /// # Cancellation
             ///
-            /// Safe: no number is given out twice. A block may be lost.
+            /// Cancel safe. Dropping the future may skip a block, but never causes a number to be
+            /// returned twice.
             pub async fn next(&self) -> Result<$number, Error> {
-                let mut left = self.left.lock().await;
-                if let Some(next) = left.next() {
+                let mut remaining = self.remaining.lock().await;
+                if let Some(next) = remaining.next() {
                     return Ok(next);
                 }
                 let block = $number::from(self.block_size.get());
                 let last = self.number.add(block).await?;
-                *left = last - (block - 1)..=last;
-                Ok(left.next().expect("a block is not empty"))
+                *remaining = last - (block - 1)..=last;
+                Ok(remaining.next().expect("the block size is nonzero"))
             }
         }
     };
 }
 
-cached! {
-    /// Gives out numbers that nobody else gets. It takes them from a [`DistributedAtomicLong`] in blocks, as Curator's `CachedAtomicLong` does.
+cached_atomic! {
+    /// A generator of unique 64-bit numbers.
+    ///
+    /// Reserves numbers in blocks from a [`DistributedAtomicLong`], like Curator's
+    /// `CachedAtomicLong`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -69,21 +77,26 @@ cached! {
     /// use zk_recipes::{CachedAtomicLong, DistributedAtomicLong};
     ///
     /// let orders = DistributedAtomicLong::new(&client, "/shop/orders")?;
-    /// let block = NonZeroU32::new(100).expect("not zero");
-    /// let (ours, theirs) = (CachedAtomicLong::new(&orders, block), CachedAtomicLong::new(&orders, block));
+    /// let block_size = NonZeroU32::new(100).expect("100 is nonzero");
+    /// let ours = CachedAtomicLong::new(&orders, block_size);
+    /// let theirs = CachedAtomicLong::new(&orders, block_size);
     /// assert_eq!(ours.next().await?, 1);
     /// assert_eq!(theirs.next().await?, 101);
-    /// assert_eq!(ours.next().await?, 2); // no request
+    /// assert_eq!(ours.next().await?, 2); // served from the cached block
     /// # Ok(()) }
     /// ```
     ///
-    /// The numbers of one instance grow, those of several are mixed. What is left of a block when the last clone is dropped is never given out. A clone
-    /// is the same instance, and any number of tasks may ask.
+    /// Each generator returns increasing numbers, but numbers are not ordered across generators.
+    /// Clones share the same block and can be used from any number of tasks. When the last clone is
+    /// dropped, the rest of its block is never used.
     CachedAtomicLong, DistributedAtomicLong, i64, NonZeroU32
 }
 
-cached! {
-    /// A [`CachedAtomicLong`] that takes its numbers from a [`DistributedAtomicInteger`], as Curator's `CachedAtomicInteger` does. New programs have more
-    /// numbers with the other one.
+cached_atomic! {
+    /// A generator of unique 32-bit numbers.
+    ///
+    /// Reserves numbers in blocks from a [`DistributedAtomicInteger`], like Curator's
+    /// `CachedAtomicInteger`. New programs should prefer [`CachedAtomicLong`], which works the same
+    /// way and has a larger range.
     CachedAtomicInteger, DistributedAtomicInteger, i32, NonZeroU16
 }

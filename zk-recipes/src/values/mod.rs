@@ -1,4 +1,5 @@
-//! Values that many clients share: those that are set, and those of which each one follows from the one before.
+//! Values and counters shared between clients, with plain writes or atomic read-modify-write
+//! updates.
 
 mod atomic_number;
 mod atomic_value;
@@ -19,7 +20,7 @@ pub use cached_atomic::{CachedAtomicInteger, CachedAtomicLong};
 pub use shared_count::{CountChanges, SharedCount, VersionedCount};
 pub use shared_value::{SharedValue, ValueChanges, VersionedValue};
 
-/// The version that servers take for any.
+/// The wildcard version, which matches any node version.
 const ANY_VERSION: i32 = -1;
 
 fn parse_path<'p>(path: impl IntoPath<'p>) -> Result<ZPathBuf, Error> {
@@ -27,7 +28,7 @@ fn parse_path<'p>(path: impl IntoPath<'p>) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))
 }
 
-/// Refuses data that would cost the connection on which they are sent, again and again.
+/// Rejects oversized data, which would make the server drop the connection on every retry.
 fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
     let (bytes, limit) = (data.len(), MAX_DATA_BYTES);
     if bytes > limit {

@@ -1,6 +1,6 @@
-//! `SharedCount`: a number in a node.
+//! `SharedCount`: an integer stored in a node.
 //!
-//! The bytes are Curator's: four of them, the most significant first, with a sign.
+//! The encoding matches Curator's: a signed big-endian integer of four bytes.
 
 use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
@@ -9,7 +9,9 @@ use super::shared_value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind};
 use crate::kit::stream::{Unfold, stream};
 
-/// A number that many clients read and set. It uses the same node as Curator's `SharedCount`.
+/// An integer that multiple clients can read, set and watch.
+///
+/// Uses the same node format as Curator's `SharedCount`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -20,66 +22,71 @@ use crate::kit::stream::{Unfold, stream};
 ///
 /// let workers = SharedCount::new(&client, "/app/workers", 4)?;
 /// let mut changes = workers.changes();
-/// assert_eq!(changes.next().await.transpose()?, Some(4)); // the node is there now, with the number it was given
+/// assert_eq!(changes.next().await.transpose()?, Some(4)); // creates the node with the seed
 ///
-/// let seen = workers.get().await?;
-/// assert!(workers.try_set(seen, seen.value + 1).await?.is_some());
-/// assert!(workers.try_set(seen, 7).await?.is_none()); // somebody has set it since
+/// let previous = workers.get().await?;
+/// assert!(workers.try_set(previous, previous.value + 1).await?.is_some());
+/// assert!(workers.try_set(previous, 7).await?.is_none()); // `previous` is now stale
 /// assert_eq!(changes.next().await.transpose()?, Some(5));
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Nothing is kept here: each question asks the server. Where it asks, a missing node is created.
+/// Clones share the same state. The count is not cached, so every read goes to the server. A read
+/// creates the node with the seed value if it does not exist.
 #[derive(Clone, Debug)]
 #[doc(alias = "SharedCountReader")]
 pub struct SharedCount {
     value: SharedValue,
 }
 
-/// A number as it was at one moment. From [`SharedCount::get`].
+/// A count together with its version, returned by [`SharedCount::get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VersionedCount {
-    /// The number.
+    /// The value of the count.
     pub value: i32,
-    /// How often it was set; wraps.
+    /// The node's version, which increases with each write and can wrap around.
     pub version: i32,
-    /// When it was set. Of two counts the one with the greater number is the later one, also where the version has wrapped.
+    /// The zxid of the write that set this count. A higher zxid means a newer count, even if the
+    /// version has wrapped.
     pub zxid: Zxid,
 }
 
 impl SharedCount {
-    /// A count in the node `path`, which is created with `seed` when it is missing. Nothing is sent.
+    /// Creates a handle to the count at `path` without contacting the server.
+    ///
+    /// A later read creates the node with `seed` if it does not exist.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed.
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, seed: i32) -> Result<Self, Error> {
         let value = SharedValue::new(client, path, encode(seed))?;
         Ok(Self { value })
     }
 
-    /// The node.
+    /// Returns the path of the count's node.
     pub fn path(&self) -> ZPath<'_> {
         self.value.path()
     }
 
-    /// The number now.
+    /// Reads the current count and its version.
     ///
     /// # Errors
     ///
-    /// [`InvalidCounter`](ErrorKind::InvalidCounter): the node holds something else; [`Closed`](ErrorKind::Closed);
-    /// [`Request`](ErrorKind::Request).
+    /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node holds fewer than four bytes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe; the node may have been created.
+    /// Cancel safe. If the future is dropped, a missing node may still have been created.
     #[doc(alias = "getCount")]
     pub async fn get(&self) -> Result<VersionedCount, Error> {
         self.decode_versioned(&self.value.get().await?)
     }
 
-    /// The same, through lost connections.
+    /// Reads the count like `get`, but retries indefinitely on connection loss.
     pub(crate) async fn get_retrying_forever(&self) -> Result<VersionedCount, Error> {
         self.decode_versioned(&self.value.get_retrying_forever().await?)
     }
@@ -101,31 +108,35 @@ impl SharedCount {
         })
     }
 
-    /// Sets the number, whatever it was.
+    /// Sets the count unconditionally.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), whose [`outcome`](zk_client::Error::outcome) says whether the
-    /// number may have been set.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. Its
+    ///   [`outcome`](zk_client::Error::outcome) shows whether the count may have been set.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the number may be set.
+    /// If the future is dropped, the count may or may not have been set.
     #[doc(alias = "setCount")]
     pub async fn set(&self, value: i32) -> Result<(), Error> {
         self.value.set(encode(value)).await
     }
 
-    /// Sets the number if nobody has set it since `seen` was read. `None` if somebody has; then read it again.
-    /// A re-created node is handled as in [`SharedValue::try_set`].
+    /// Sets the count if it has not been written since `previous` was read.
+    ///
+    /// Returns the new count and version, or `None` if `previous` is stale, in which case read the
+    /// count again before retrying. A re-created node is handled as in [`SharedValue::try_set`].
     ///
     /// # Errors
     ///
-    /// As [`set`](Self::set); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
+    /// Same as [`set`](Self::set). Also returns [`VersionWrapped`](ErrorKind::VersionWrapped) if
+    /// the version has wrapped to -1, which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the number may be set.
+    /// If the future is dropped, the count may or may not have been set.
     #[doc(alias = "trySetCount")]
     pub async fn try_set(
         &self,
@@ -143,8 +154,9 @@ impl SharedCount {
         }))
     }
 
-    /// Follows the number: a stream that yields the present one first, and then each other one that it is changed to. Changes that
-    /// follow each other quickly are told as one.
+    /// Returns a stream that yields the current count and then each change.
+    ///
+    /// Rapid changes are coalesced.
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
@@ -155,11 +167,11 @@ impl SharedCount {
         }
     }
 
-    /// Waits until the number is another one than `last`, through lost connections and sessions.
+    /// Waits until the count differs from `last`, surviving connection loss and session expiry.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_changed(&self, last: i32) -> Result<i32, Error> {
         let if_changed = |node: &NodeData| match self.decode(&node.data) {
             Ok(value) if value == last => None,
@@ -173,7 +185,9 @@ fn encode(value: i32) -> Vec<u8> {
     value.to_be_bytes().to_vec()
 }
 
-/// The values of a [`SharedCount`], one after the other. From [`SharedCount::changes`]. An error is the last item.
+/// A stream of [`SharedCount`] values, returned by [`SharedCount::changes`].
+///
+/// The stream ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct CountChanges {
@@ -181,11 +195,10 @@ pub struct CountChanges {
 }
 
 stream! {
-    /// The next value, or why there are no more; `None` after that.
+    /// Waits for the next count. Returns `None` once the stream has yielded an error.
     CountChanges, Result<i32, Error>
 }
 
-/// What was yielded last.
 #[derive(Clone, Copy, Debug)]
 enum LastYielded {
     Nothing,

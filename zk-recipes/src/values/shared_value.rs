@@ -1,4 +1,4 @@
-//! `SharedValue`: bytes in a node.
+//! `SharedValue`: a byte string stored in a node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,9 @@ use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::stream::{Unfold, stream};
 use crate::kit::wait_until;
 
-/// Bytes that many clients read and set. It uses the same node as Curator's `SharedValue`.
+/// A byte string that multiple clients can read, set and watch.
+///
+/// Uses the same node format as Curator's `SharedValue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -25,15 +27,18 @@ use crate::kit::wait_until;
 /// let mut changes = colour.changes();
 /// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"blue"[..]));
 ///
-/// let seen = colour.get().await?;
-/// assert!(colour.try_set(&seen, "green").await?.is_some());
-/// assert!(colour.try_set(&seen, "red").await?.is_none()); // somebody has set it since
+/// let previous = colour.get().await?;
+/// assert!(colour.try_set(&previous, "green").await?.is_some());
+/// assert!(colour.try_set(&previous, "red").await?.is_none()); // `previous` is now stale
 /// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"green"[..]));
 /// # Ok(()) }
 /// ```
 ///
-/// A clone is the same instance. Nothing is kept here: each question asks the server. Where it asks, a missing node is created. For a value
-/// that is read far more often than it changes, there is [`CuratorCache`](crate::CuratorCache); for one that follows from the one before,
+/// Clones share the same state. The value is not cached, so every read goes to the server. A read
+/// creates the node with the seed value if it does not exist.
+///
+/// For a value that is read far more often than it changes, use a
+/// [`CuratorCache`](crate::CuratorCache). For read-modify-write updates, use a
 /// [`DistributedAtomicValue`](crate::DistributedAtomicValue).
 #[derive(Clone, Debug)]
 #[doc(alias = "SharedValueReader")]
@@ -44,21 +49,22 @@ pub struct SharedValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// For questions that fail without a server.
+    /// The client for one-off reads and writes. Retries for a limited time, unlike `client`.
     query_client: Client,
     path: ZPathBuf,
     seed: Bytes,
 }
 
-/// Bytes as they were at one moment. From [`SharedValue::get`].
+/// A value together with its version, returned by [`SharedValue::get`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VersionedValue {
-    /// The bytes.
+    /// The node's data.
     pub data: Bytes,
-    /// How often they were set; wraps.
+    /// The node's version, which increases with each write and can wrap around.
     pub version: i32,
-    /// When they were set. Of two values the one with the greater number is the later one, also where the version has wrapped.
+    /// The zxid of the write that set this value. A higher zxid means a newer value, even if the
+    /// version has wrapped.
     pub zxid: Zxid,
 }
 
@@ -73,11 +79,14 @@ impl From<NodeData> for VersionedValue {
 }
 
 impl SharedValue {
-    /// A value in the node `path`, which is created with `seed` when it is missing. Nothing is sent.
+    /// Creates a handle to the value at `path` without contacting the server.
+    ///
+    /// A later read creates the node with `seed` if it does not exist.
     ///
     /// # Errors
     ///
-    /// [`BadPath`](ErrorKind::BadPath): the path is malformed; [`TooLarge`](ErrorKind::TooLarge).
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed, or
+    /// [`TooLarge`](ErrorKind::TooLarge) if `seed` exceeds the node size limit.
     pub fn new<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -94,27 +103,28 @@ impl SharedValue {
         })
     }
 
-    /// The node.
+    /// Returns the path of the value's node.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.path.as_path()
     }
 
-    /// The value now.
+    /// Reads the current value and its version.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request).
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if a request fails.
     ///
     /// # Cancellation
     ///
-    /// Safe; the node may have been created.
+    /// Cancel safe. If the future is dropped, a missing node may still have been created.
     #[doc(alias = "getValue")]
     #[doc(alias = "getVersionedValue")]
     pub async fn get(&self) -> Result<VersionedValue, Error> {
         self.get_with(&self.inner.query_client).await
     }
 
-    /// The same, through lost connections.
+    /// Reads the value like `get`, but retries indefinitely on connection loss.
     pub(super) async fn get_retrying_forever(&self) -> Result<VersionedValue, Error> {
         self.get_with(&self.inner.client).await
     }
@@ -130,7 +140,7 @@ impl SharedValue {
         }
     }
 
-    /// Creates the node; it may be there already.
+    /// Creates the node. Returns `false` if it already exists.
     async fn create(&self, client: &Client, data: Bytes) -> Result<bool, Error> {
         let create = client.create(self.path(), data).with_container_parents();
         match create.idempotent().send().await {
@@ -140,16 +150,18 @@ impl SharedValue {
         }
     }
 
-    /// Sets the value, whatever it was.
+    /// Sets the value unconditionally.
     ///
     /// # Errors
     ///
-    /// [`TooLarge`](ErrorKind::TooLarge); [`Closed`](ErrorKind::Closed); [`Request`](ErrorKind::Request), whose
-    /// [`outcome`](zk_client::Error::outcome) says whether the value may have been set.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if `data` exceeds the node size limit.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. Its
+    ///   [`outcome`](zk_client::Error::outcome) shows whether the value may have been set.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be set.
+    /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "setValue")]
     pub async fn set(&self, data: impl IntoData) -> Result<(), Error> {
         let (client, data) = (
@@ -168,20 +180,24 @@ impl SharedValue {
         }
     }
 
-    /// Sets the value if nobody has set it since `seen` was read. `None` if somebody has; then read it again.
+    /// Sets the value if it has not been written since `previous` was read.
     ///
-    /// A node that was deleted and created again counts as changed. That check is a separate read,
-    /// because Curator's layout offers only the version for an atomic one: it misses a replacement
-    /// with the same version between the read and the write. A
+    /// Returns the new value and version, or `None` if `previous` is stale, in which case read the
+    /// value again before retrying.
+    ///
+    /// A node that was deleted and re-created counts as changed. Detecting this takes a separate
+    /// read, because Curator's layout only allows the version to be checked atomically. A node that
+    /// is re-created with the same version between that read and the write goes undetected. A
     /// [`DistributedAtomicValue`](crate::DistributedAtomicValue) does not have this race.
     ///
     /// # Errors
     ///
-    /// As [`set`](Self::set); [`VersionWrapped`](ErrorKind::VersionWrapped) once in 2^32 times.
+    /// Same as [`set`](Self::set). Also returns [`VersionWrapped`](ErrorKind::VersionWrapped) if
+    /// the version has wrapped to -1, which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///
-    /// *Unknown outcome*: the value may be set.
+    /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "trySetValue")]
     pub async fn try_set(
         &self,
@@ -202,7 +218,7 @@ impl SharedValue {
             return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
         }
         let data = check_size(self.path(), data)?;
-        // Versions restart when the node is created again; zxids do not.
+        // Compare zxids, because the version resets when the node is re-created.
         let client = &self.inner.query_client;
         let (synced, found) =
             tokio::join!(biased; client.sync(self.path()), client.exists(self.path()).send());
@@ -224,8 +240,9 @@ impl SharedValue {
         }
     }
 
-    /// Follows the value: a stream that yields the present one first, and then each other one that it is changed to. Changes that follow each
-    /// other quickly are told as one.
+    /// Returns a stream that yields the current value and then each change.
+    ///
+    /// Rapid changes are coalesced.
     #[doc(alias = "SharedValueListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
@@ -236,11 +253,12 @@ impl SharedValue {
         }
     }
 
-    /// Waits until `condition` finds something in the value, through lost connections and sessions.
+    /// Waits until `condition` returns `Some` for the node, surviving connection loss and session
+    /// expiry.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(super) async fn wait_for<T>(
         &self,
         mut condition: impl FnMut(&NodeData) -> Option<T>,
@@ -252,7 +270,8 @@ impl SharedValue {
             });
             match result.await {
                 Ok(Some(found)) => return Ok(found),
-                // Deleted: created again, it may have another value.
+                // The node was deleted. Re-create it and check again, since the value may now be
+                // different.
                 Ok(None) => {
                     let seed = self.inner.seed.clone();
                     self.create(&self.inner.client, seed).await?;
@@ -263,7 +282,9 @@ impl SharedValue {
     }
 }
 
-/// The bytes of a [`SharedValue`], one after the other. From [`SharedValue::changes`]. An error is the last item.
+/// A stream of [`SharedValue`] data, returned by [`SharedValue::changes`].
+///
+/// The stream ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ValueChanges {
@@ -271,11 +292,10 @@ pub struct ValueChanges {
 }
 
 stream! {
-    /// The next value, or why there are no more; `None` after that.
+    /// Waits for the next value. Returns `None` once the stream has yielded an error.
     ValueChanges, Result<Bytes, Error>
 }
 
-/// What was yielded last.
 #[derive(Clone, Debug)]
 enum LastYielded {
     Nothing,

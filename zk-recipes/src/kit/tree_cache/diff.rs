@@ -1,4 +1,4 @@
-//! What is different between two states of a tree, found without looking at what they share.
+//! Computation of the changes between two tree snapshots, skipping the parts they share.
 
 use std::sync::Arc;
 
@@ -7,8 +7,10 @@ use zk_client::Zxid;
 use super::node::CachedNode;
 use super::tree::{Dir, Entry, Tree};
 
-/// Nodes that were deleted, each behind those below it; and nodes that were created or written, in the order in which that happened, each
-/// with what it was before. A node that was deleted and created again is in both.
+/// The changes between two snapshots of a tree.
+///
+/// `deleted` lists children before their parents. `upserted` lists created and updated nodes in
+/// zxid order, as `(old, new)` pairs. A node that was deleted and recreated appears in both.
 #[derive(Debug, Default)]
 pub(crate) struct TreeDiff {
     pub(crate) deleted: Vec<CachedNode>,
@@ -23,7 +25,8 @@ impl TreeDiff {
             builder.compare_children(before, after);
         }
         builder.deleted.reverse();
-        // Parents were found before their children, which may be of the same transaction.
+        // The sort must be stable: a parent and child can share a zxid, and the traversal visits
+        // the parent first.
         builder.upserted.sort_by_key(|(zxid, _, _)| *zxid);
         let upserted = builder.upserted.into_iter();
         Self {
@@ -39,12 +42,12 @@ type Children<'t> = Option<&'t Arc<Dir>>;
 struct DiffBuilder<'t> {
     deleted: Vec<CachedNode>,
     upserted: Vec<(Zxid, Option<CachedNode>, CachedNode)>,
-    /// Children that are still to be compared.
+    /// Pairs of child lists that have not been compared yet.
     pending: Vec<(Children<'t>, Children<'t>)>,
 }
 
 impl<'t> DiffBuilder<'t> {
-    /// Two nodes at one path.
+    /// Compares the old and new entries at one path, and queues their children for comparison.
     fn compare(&mut self, prefix: &Arc<str>, before: Option<&'t Entry>, after: Option<&'t Entry>) {
         let node = |entry: &Entry| CachedNode::new(prefix, &entry.record);
         let mut children = (
@@ -58,7 +61,7 @@ impl<'t> DiffBuilder<'t> {
                 if old.czxid != new.czxid {
                     self.deleted.push(node(before));
                     self.upserted.push((new.czxid, None, node(after)));
-                    // Their children have nothing to do with each other either.
+                    // The node was recreated, so its old and new children are unrelated too.
                     self.pending.push((children.0.take(), None));
                 } else if old.mzxid != new.mzxid {
                     self.upserted
@@ -102,10 +105,10 @@ impl<'t> DiffBuilder<'t> {
     }
 }
 
-/// The children of one side that were not looked at yet.
+/// A cursor over the children of a node in one of the two snapshots.
 struct Cursor<'t> {
     chunks: &'t [Arc<Vec<Entry>>],
-    /// How many of the first piece were.
+    /// The index of the next entry in the first chunk.
     offset: usize,
 }
 
@@ -132,7 +135,7 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// Passes pieces that are the same on both sides.
+    /// Advances both cursors past any chunks that the snapshots share.
     fn skip_shared(&mut self, other: &mut Self) {
         while let ([chunk, chunks @ ..], [other_chunk, other_chunks @ ..]) =
             (self.chunks, other.chunks)

@@ -1,18 +1,20 @@
-//! A mirror: the nodes below a path, kept equal to what the server has.
+//! An in-memory copy of a subtree, kept in sync with the server.
 //!
-//! | question | decided in | pure |
-//! |---|---|---|
-//! | Which nodes are read, and when? What does an answer mean that events have overtaken? | [`planner`] | yes |
-//! | What has changed since somebody looked? | [`diff`] | yes |
-//! | How can somebody go on looking at the nodes while they change? | [`tree`] | yes |
-//! | In how many bytes is a node kept? | [`record`] | yes |
-//! | Who asks the server, hears of changes, and tells others? | [`task`], a task | |
+//! * [`planner`] decides which nodes to read and when, and resolves races between replies and watch
+//!   events.
+//! * [`diff`] computes the changes between two snapshots.
+//! * [`tree`] is a copy-on-write tree that makes snapshots cheap.
+//! * [`record`] is the compact encoding of a single node.
+//! * [`task`] is the background task that sends requests, receives watch events and notifies
+//!   subscribers. It is the only module that performs I/O.
 //!
-//! `model` tries all of it, but for the task, with random histories of a server that loses connections.
+//! The `model` tests check everything except the task against random server histories that include
+//! connection loss.
 //!
-//! The task holds nobody up and is held up by nobody. It keeps one tree, and says that it has changed. Whoever follows the changes has a
-//! copy of the tree as he saw it last, which shares with the newest all that is the same, and looks for the [`diff`] when he has
-//! time. So nothing has to be queued for him, and the last state of a node never passes him by.
+//! The task and its subscribers never wait for each other. The task maintains a single tree and
+//! signals when it changes. Each subscriber keeps the last snapshot it saw, which shares all
+//! unchanged data with the current tree, and computes a [`diff`] at its own pace. No per-subscriber
+//! queue is needed, and a subscriber never misses the latest state of a node.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -35,43 +37,51 @@ pub(crate) mod record;
 mod task;
 pub(crate) mod tree;
 
-/// Which nodes are mirrored.
+/// The subtree to cache, and how to cache it.
 #[derive(Clone, Debug)]
 pub(crate) struct CacheScope {
     pub(crate) path: ZPathBuf,
-    /// How far below the path; 0 is the node there and nothing else.
+    /// The maximum depth below `path`. Zero caches only the node at `path`.
     pub(crate) max_depth: usize,
-    /// Whether their data are kept.
+    /// Whether to cache node data in addition to metadata.
     pub(crate) cache_data: bool,
-    /// Whether a node at that depth is never missing while it is replaced in one transaction. A deletion costs a read then.
+    /// Whether a node at `max_depth` stays visible while one transaction deletes and recreates it.
+    /// This costs one read per deletion.
     pub(crate) keep_replaced: bool,
 }
 
-/// Whether a mirror, and with it a [`CuratorCache`](crate::CuratorCache), is equal to the server.
+/// The synchronization state of a cache such as [`CuratorCache`](crate::CuratorCache).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum CacheState {
-    /// The nodes are being read for the first time.
+    /// The initial load is in progress.
     Loading,
-    /// Everything is there. A change is there as soon as the server has told of it, and the node was read.
+    /// The cache is fully loaded and up to date.
+    ///
+    /// A change becomes visible once its watch event has arrived and the node has been read.
     Live,
-    /// It has what was there before the connection was lost, or more. Everything is read again as soon as there is a connection.
+    /// The connection was lost, so the cache may be out of date.
+    ///
+    /// The contents are at least as recent as they were at the disconnect. The cache reloads as
+    /// soon as the client reconnects.
     Stale,
-    /// A server refuses to let the topmost node be read or watched, or an answer is longer than the client takes. It is tried again, less
-    /// and less often. Until then everything stays as it is.
+    /// The server refused to read or watch the cache's root node, or a reply exceeded the client's
+    /// size limit.
+    ///
+    /// The cache retries with exponential backoff and keeps its current contents in the meantime.
     Refused(Error),
-    /// The cache or the client was closed, or its runtime has ended. Everything stays as it is.
+    /// The cache or its client was closed, or its runtime shut down. The contents no longer change.
     Closed,
 }
 
 impl CacheState {
-    /// Whether it is equal to the server, as far as a client with a connection can know.
+    /// Returns `true` if the cache is up to date, as far as a connected client can determine.
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Live)
     }
 }
 
-/// Waits for a mark.
+/// Notifies a caller of `TreeCache::sync` once the cache has caught up.
 type SyncWaiter = oneshot::Sender<()>;
 
 #[derive(Debug)]
@@ -79,11 +89,11 @@ struct Shared {
     tree: RwLock<Tree>,
 }
 
-/// What the keeper says. Each time that it says something the tree may have changed.
+/// The status published by the cache task. Any update may also mean that the tree changed.
 #[derive(Clone, Debug, Default)]
 struct CacheStatus {
     is_live: bool,
-    /// How often it was live, and then was not.
+    /// The number of transitions from live to stale.
     stale_count: u64,
     error: Option<Error>,
 }
@@ -95,14 +105,16 @@ impl CacheStatus {
     }
 }
 
-/// A mirror that is kept. Dropping the last clone ends that, and removes its watches.
+/// An owning handle to a running cache.
+///
+/// Dropping the last clone stops the cache task and removes its watches.
 #[derive(Clone, Debug)]
 pub(crate) struct TreeCache {
     watcher: TreeCacheWatcher,
     sync_requests: mpsc::UnboundedSender<SyncWaiter>,
 }
 
-/// Sees a mirror, and does not keep it.
+/// A read-only handle that does not keep the cache running.
 #[derive(Clone, Debug)]
 pub(crate) struct TreeCacheWatcher {
     path: ZPathBuf,
@@ -111,18 +123,19 @@ pub(crate) struct TreeCacheWatcher {
     connection: ConnectionMonitor,
 }
 
-/// What is there at one moment.
+/// A point-in-time copy of the cache.
 #[derive(Clone, Debug)]
 pub(crate) struct TreeSnapshot {
     pub(crate) tree: Tree,
-    /// Whether this is all that the server has.
+    /// Whether the cache was fully loaded and up to date.
     pub(crate) is_live: bool,
-    /// Another number than the last time says that it was not, in between.
+    /// The number of transitions from live to stale. If it differs between two snapshots, the cache
+    /// went stale in between.
     pub(crate) stale_count: u64,
 }
 
 impl TreeCache {
-    /// Needs a runtime.
+    /// Spawns the cache task. Must be called from within a tokio runtime.
     pub(crate) fn start(client: &Client, scope: CacheScope) -> Self {
         let shared = Arc::new(Shared {
             tree: RwLock::new(Tree::new(scope.path.as_path())),
@@ -147,14 +160,14 @@ impl TreeCache {
         &self.watcher
     }
 
-    /// Waits until everything is there that happened before this was called.
+    /// Waits until the cache reflects every change committed before this call.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn sync(&self) -> Result<(), Error> {
         let (waiter, reached) = oneshot::channel();
-        // A keeper that is gone drops the caller.
+        // If the task has exited, the waiter is dropped and `reached` fails below.
         let _ = self.sync_requests.send(waiter);
         tokio::select! {
             biased;
@@ -169,7 +182,7 @@ impl TreeCacheWatcher {
         &self.path
     }
 
-    /// Looks at the tree without a copy.
+    /// Calls `f` on the current tree under the read lock, without taking a snapshot.
     pub(crate) fn with_tree<T>(&self, f: impl FnOnce(&Tree) -> T) -> T {
         f(&self
             .shared
@@ -178,7 +191,10 @@ impl TreeCacheWatcher {
             .unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// By the client's clock, too.
+    /// Returns the cache state.
+    ///
+    /// This also checks the connection, so it reflects a timeout on the client's clock before the
+    /// task has noticed it.
     pub(crate) fn state(&self) -> CacheState {
         let connection = self.connection.state();
         if connection == ConnectionState::Closed || self.status.has_changed().is_err() {
@@ -193,20 +209,20 @@ impl TreeCacheWatcher {
         }
     }
 
-    /// Waits until everything is there.
+    /// Waits until the cache is fully loaded and up to date.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn wait_live(&self) -> Result<(), Error> {
         self.wait_until(|status| status.is_live).await
     }
 
-    /// Waits until everything was there once. What is there now may be old.
+    /// Waits until the initial load has completed. The cache may have gone stale since.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     #[cfg(feature = "discovery")]
     pub(crate) async fn wait_loaded(&self) -> Result<(), Error> {
         match self.error_if_client_closed() {
@@ -218,7 +234,7 @@ impl TreeCacheWatcher {
         }
     }
 
-    /// Waits until it is so, or a refusal keeps it from being so.
+    /// Waits until `predicate` holds. Fails if the cache reports an error or closes first.
     async fn wait_until(&self, predicate: impl Fn(&CacheStatus) -> bool) -> Result<(), Error> {
         let mut status = self.status.clone();
         let status = status.wait_for(|status| predicate(status) || status.error.is_some());
@@ -229,7 +245,7 @@ impl TreeCacheWatcher {
         }
     }
 
-    /// Waits for a refusal.
+    /// Waits until the cache reports an error or closes.
     async fn wait_error(&self) -> Error {
         let mut status = self.status.clone();
         let failure = status.wait_for(|status| status.error.is_some()).await;
@@ -239,9 +255,9 @@ impl TreeCacheWatcher {
         }
     }
 
-    /// What is there now.
+    /// Returns a snapshot of the cache and marks the current status as seen.
     pub(crate) fn snapshot(&mut self) -> TreeSnapshot {
-        // First: the tree may be newer than what is said of it, not older.
+        // Read the status first: the tree may be newer than the status, but must never be older.
         let (is_live, stale_count) = {
             let status = self.status.borrow_and_update();
             (status.is_live, status.stale_count)
@@ -253,16 +269,18 @@ impl TreeCacheWatcher {
         }
     }
 
-    /// Waits until there may be something new since the last [`snapshot`](Self::snapshot); false if there will be nothing any more.
+    /// Waits until the cache may have changed since the last [`snapshot`](Self::snapshot).
+    ///
+    /// Returns `false` if the cache task has exited.
     ///
     /// # Cancellation
     ///
-    /// Safe.
+    /// Cancel safe.
     pub(crate) async fn changed(&mut self) -> bool {
         self.status.changed().await.is_ok()
     }
 
-    /// An error if the mirror has ended with its client.
+    /// Returns a `Closed` error if the client has been closed, which also stops the cache.
     pub(crate) fn error_if_client_closed(&self) -> Option<Error> {
         (self.connection.state() == ConnectionState::Closed).then(|| self.closed_error())
     }

@@ -1,4 +1,5 @@
-//! Random histories of a server, its watches and the connection to it, against what the server has in the end.
+//! Model-based test that the cache converges to the server's state under random interleavings of
+//! writes, reads, watch events and disconnects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,34 +12,33 @@ use super::node::CachedNode;
 use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
 use super::tree::Tree;
 
-/// Nodes by path.
 type Nodes = BTreeMap<String, Stat>;
 
-/// This client may not read nodes of this name.
+/// Nodes with this name simulate an ACL that denies the client read access.
 const UNREADABLE_NAME: &str = "x";
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Creates, writes or deletes a node.
+    /// The server creates, updates or deletes a node.
     Write { path: usize, kind: u8 },
-    /// Sends the next question.
+    /// The client sends the planner's next request.
     SendRequest,
-    /// The server answers one.
+    /// The server processes one request.
     Serve,
-    /// An event arrives.
+    /// The client receives one watch event.
     DeliverEvent,
-    /// An answer arrives, behind the events that the server sent before.
+    /// The client receives one reply, preceded by any events that the server sent before it.
     DeliverReply,
-    /// Marks what is known to have happened.
+    /// The client sets a mark, as `TreeCache::sync` does.
     Mark,
-    /// The connection is lost. So many writes happen before the next one.
+    /// The connection drops, and the given writes are applied before the client reconnects.
     Disconnect(Vec<(usize, u8)>),
-    /// Somebody looks at the tree, and keeps that.
+    /// A subscriber takes a snapshot and retains it.
     Snapshot,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    // Those further up are written more often, or there would be little below them.
+    // Bias writes toward shallow paths; otherwise deeper nodes would rarely have a parent.
     let path = || (0..100_usize).prop_map(|number| number * number);
     let write = || (path(), 0..5_u8);
     prop_oneof![
@@ -53,7 +53,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The top, and three levels of two names.
+/// Returns the paths of a complete binary tree with three levels below `/top`.
 fn paths() -> Vec<String> {
     let mut paths = vec!["/top".to_owned()];
     for level in 0..3 {
@@ -77,17 +77,18 @@ fn is_unreadable(path: &str) -> bool {
     path.ends_with(UNREADABLE_NAME)
 }
 
-/// A watch that tells once: of data or of children, known to the client with this answer.
+/// A one-shot watch, as `(path, is_child_watch, reply_index)`. The client registers the watch when
+/// it receives that reply.
 type Watch = (String, bool, usize);
 
 struct Server {
     mode: WatchMode,
-    /// Whether events name their transaction.
+    /// Whether watch events carry the zxid of the change.
     events_have_zxid: bool,
     zxid: i64,
     nodes: Nodes,
     watches: Vec<Watch>,
-    /// Events, and the number of the answer with which their watch is known.
+    /// The events sent so far, each with the index of the reply that registers its watch.
     events: Vec<(WatchedEvent, usize)>,
 }
 
@@ -158,7 +159,7 @@ impl Server {
             });
     }
 
-    /// `number` is that of the answer.
+    /// Serves a request, tagging any watches it sets with `reply_index`.
     fn read(&mut self, request: &ReadRequest, reply_index: usize) -> ReadReply {
         let mut watch = |path: &str, is_child_watch| {
             if self.mode == WatchMode::Oneshot {
@@ -179,7 +180,7 @@ impl Server {
                     .iter()
                     .map(|path| {
                         let stat = readable(path);
-                        // Where the topmost node is missing somebody waits for it.
+                        // A missing root still gets a watch, for its creation.
                         if stat.is_some() || path == "/top" {
                             watch(path, false);
                         }
@@ -190,7 +191,7 @@ impl Server {
             ReadRequest::Children(path) => ReadReply::Children(readable(path).map(|_| {
                 watch(path, true);
                 let children = self.nodes.keys().filter(|other| parent(other) == path);
-                // In no order.
+                // Reverse the names, because real servers do not sort them.
                 let names = children
                     .rev()
                     .map(|child| child[path.len() + 1..].to_owned());
@@ -199,7 +200,7 @@ impl Server {
         }
     }
 
-    /// What the client can know of.
+    /// Returns the nodes within `depth` that the client is allowed to read.
     fn visible_nodes(&self, depth: usize) -> Nodes {
         let is_visible = |path: &str| {
             let names = path.matches('/').count();
@@ -217,15 +218,15 @@ struct Model {
     planner: ReadPlanner,
     tree: Tree,
     requests: VecDeque<ReadRequest>,
-    /// With the number of events that the server sent before.
+    /// Replies in flight, each with the number of events that the server sent before it.
     replies: VecDeque<(ReadReply, usize)>,
-    /// How many questions the server has answered, and how many of the answers have arrived.
+    /// The number of requests that the server has processed.
     served: usize,
     delivered_replies: usize,
     delivered_events: BTreeSet<usize>,
-    /// Marks, with what the server had, and its last transaction.
+    /// Pending marks, each with the visible nodes and the server's zxid at the time it was set.
     marks: Vec<(u64, Nodes, i64)>,
-    /// What somebody has kept, and what that was.
+    /// The retained snapshot and its contents at the time it was taken.
     snapshot: Option<(Tree, Vec<NodeVersion>)>,
 }
 
@@ -264,7 +265,8 @@ impl Model {
         }
     }
 
-    /// Takes the first event that can be heard, of the first so many; says whether there was one.
+    /// Delivers the first pending event with an index below `before` whose watch is registered.
+    /// Returns `false` if there is none.
     fn deliver_event(&mut self, before: usize) -> bool {
         let events = self.server.events[..before].iter().enumerate();
         let mut events = events.filter(|(index, (_, reply_index))| {
@@ -337,7 +339,8 @@ impl Model {
                 .write(&self.paths[path * self.paths.len() / 10_000], kind, notify);
         }
         if notify {
-            // The client asks again what has no answer. Its watches are set again, and those whose nodes have changed tell so first.
+            // The client retries its unanswered requests and restores its watches. Watches on nodes
+            // that changed fire before any reply arrives.
             self.planner.on_reconnect();
             return;
         }
@@ -348,7 +351,8 @@ impl Model {
         self.planner.rescan(&self.tree, self.server.mode);
     }
 
-    /// When a mark is reached nothing is older than it was then.
+    /// Checks that, once a mark is reached, no cached node is older than it was on the server when
+    /// the mark was set.
     fn check_marks(&mut self) {
         let (planner, tree) = (&self.planner, &self.tree);
         let now = &self.server.nodes;
@@ -368,14 +372,14 @@ impl Model {
             for (path, created, _) in nodes(tree) {
                 assert!(
                     at_mark.contains_key(&path) || created > *zxid,
-                    "{path} was gone"
+                    "{path} is still cached but was deleted before the mark"
                 );
             }
             false
         });
     }
 
-    /// What is different from the last time leads from there to here.
+    /// Checks that applying the diff to the retained snapshot produces the current tree.
     fn check_snapshot(&mut self) {
         let Some((before, snapshot_nodes)) = self.snapshot.take() else {
             return;
@@ -383,7 +387,7 @@ impl Model {
         assert_eq!(
             nodes(&before),
             snapshot_nodes,
-            "what somebody has kept never changes"
+            "a retained snapshot must not change"
         );
         let diff = TreeDiff::between(&before, &self.tree);
         let node = |node: &CachedNode| {
@@ -411,7 +415,8 @@ impl Model {
         assert!(known.into_iter().eq(BTreeSet::from_iter(nodes(&self.tree))));
     }
 
-    /// Lets everything arrive. Then the tree is the server's.
+    /// Delivers all pending requests, replies and events, then checks that the tree matches the
+    /// server.
     fn drain_and_check(&mut self) {
         let events = self.server.events.len();
         while self.send_request()
@@ -437,7 +442,7 @@ impl Model {
     }
 }
 
-/// Path, czxid and mzxid.
+/// A node's `(path, czxid, mzxid)`.
 type NodeVersion = (String, i64, i64);
 
 fn nodes(tree: &Tree) -> Vec<NodeVersion> {

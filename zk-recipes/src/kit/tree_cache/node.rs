@@ -1,4 +1,4 @@
-//! A node as users of a mirror see it.
+//! The public view of a cached node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,8 +7,10 @@ use zk_client::{Stat, ZPathBuf};
 
 use super::record::Record;
 
-/// A node as it was read: its path, its data and its metadata. A clone copies none of them, and keeps them for as long as it lives,
-/// whatever becomes of the node.
+/// An immutable snapshot of a node's path, data and metadata.
+///
+/// Cloning is cheap because clones share their contents. The snapshot remains valid after the node
+/// is modified or deleted.
 #[derive(Clone)]
 #[doc(alias = "ChildData")]
 pub struct CachedNode {
@@ -24,30 +26,33 @@ impl CachedNode {
         }
     }
 
-    /// The last part of the path; empty for the root.
+    /// Returns the last component of the path, or an empty string for `/`.
     pub fn name(&self) -> &str {
         self.record.name()
     }
 
-    /// The path, as the client sees it.
+    /// Returns the node's path, relative to the client's root.
     pub fn path(&self) -> ZPathBuf {
         let path = [&self.prefix, self.name()].concat();
-        ZPathBuf::new(path).expect("a server has a node there")
+        ZPathBuf::new(path).expect("cached nodes have valid paths")
     }
 
-    /// The bytes; none if the cache [keeps no data](crate::CuratorCacheBuilder::without_data).
+    /// Returns the node's data, or an empty slice if the cache was built with
+    /// [`without_data`](crate::CuratorCacheBuilder::without_data).
     pub fn data(&self) -> &[u8] {
         self.record.data()
     }
 
-    /// The metadata, as of when the data were read. What it says of children (`num_children`, `cversion`, `pzxid`) is of that moment, too:
-    /// a child that comes or goes later is no reason to read its parent again.
+    /// Returns the node's metadata as of the time its data was read.
+    ///
+    /// The child-related fields (`num_children`, `cversion` and `pzxid`) can be out of date,
+    /// because the cache does not reread a node when a child is created or deleted.
     pub fn stat(&self) -> Stat {
         self.record.stat()
     }
 }
 
-/// Equal if they are the same node with the same data: the path, the transaction that created it, and the one that wrote it last.
+/// Two cached nodes are equal if they have the same path, `czxid` and `mzxid`.
 impl PartialEq for CachedNode {
     fn eq(&self, other: &Self) -> bool {
         let zxids = |node: &Self| (node.stat().czxid, node.stat().mzxid);

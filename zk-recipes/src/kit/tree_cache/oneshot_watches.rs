@@ -1,6 +1,6 @@
-//! Many one-shot watches, of which any may tell something.
+//! A set of one-shot watches, polled as a single event stream.
 //!
-//! A watch that tells nothing costs nothing: only those that were woken are asked.
+//! Only watches that have been woken are polled, so idle watches add no polling cost.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,11 +9,11 @@ use std::{future::Future as _, pin::Pin};
 
 use zk_client::{OneshotWatch, WatchedEvent};
 
-/// Dropping this removes the watches.
+/// A set of pending one-shot watches. Dropping the set removes them.
 #[derive(Default)]
 pub(crate) struct OneshotWatches {
     watches: Vec<Option<OneshotWatch>>,
-    /// Places of `watches` that are free.
+    /// Indexes of the empty slots in `watches`.
     free_slots: Vec<usize>,
     woken: Arc<Mutex<WakeQueue>>,
 }
@@ -24,7 +24,7 @@ struct WakeQueue {
     waker: Option<Waker>,
 }
 
-/// Wakes one watch.
+/// A waker that queues one slot for polling and wakes the owning task.
 struct SlotWaker(usize, Arc<Mutex<WakeQueue>>);
 
 impl Wake for SlotWaker {
@@ -47,11 +47,11 @@ impl OneshotWatches {
             Some(free) => *free = Some(watch),
             None => self.watches.push(Some(watch)),
         }
-        // It may have told already.
+        // Schedule an initial poll, since the watch may have fired already.
         Waker::from(Arc::new(SlotWaker(slot, Arc::clone(&self.woken)))).wake();
     }
 
-    /// The next event of any. Never ready while there is no watch.
+    /// Polls for the next event from any watch. Stays pending while the set is empty.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
         loop {
             let slot = {
@@ -65,7 +65,7 @@ impl OneshotWatches {
                 }
             };
             let Some(watch) = &mut self.watches[slot] else {
-                // Another wake-up of one that has told.
+                // A spurious wakeup for a watch that has already fired.
                 continue;
             };
             let waker = Waker::from(Arc::new(SlotWaker(slot, Arc::clone(&self.woken))));

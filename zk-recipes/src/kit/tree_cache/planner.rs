@@ -1,24 +1,32 @@
-//! Which nodes are read, and when, so that a tree becomes equal to the server's and stays so.
+//! The state machine that schedules reads to keep a cached tree in sync with the server.
 //!
-//! [`ReadPlanner`] does no I/O. What watches tell goes into [`on_event`](ReadPlanner::on_event), what is to be read comes out of
-//! [`next_request`](ReadPlanner::next_request), and the answers go into [`on_reply`](ReadPlanner::on_reply). Both change the tree. Whoever calls it sees to two things:
+//! [`ReadPlanner`] performs no I/O. The caller passes watch events to
+//! [`on_event`](ReadPlanner::on_event), sends the requests returned by
+//! [`next_request`](ReadPlanner::next_request), and passes the replies to
+//! [`on_reply`](ReadPlanner::on_reply). Both events and replies update the tree. The caller must
+//! guarantee that:
 //!
-//! * The server answers the questions in their order, and the answers come in that order. So what is in the tree was read before whatever
-//!   an answer says: a child that a list does not have is gone.
-//! * Events that a client has received before an answer come first.
+//! * Requests are processed, and their replies delivered, in order. Everything in the tree is
+//!   therefore older than the next reply, so a cached child that is missing from a listing has been
+//!   deleted.
+//! * Events that the client received before a reply are delivered before that reply.
 //!
-//! Then only events can be newer than an answer. If a node was written since it was asked for, the answer may be older than that, unless its
-//! zxid says otherwise: the node is read again. If it was deleted, the answer counts for nothing.
+//! Given this ordering, only events can be newer than a reply. If a node is written while a read is
+//! in flight, the reply may be stale, so the node is read again unless the reply's zxid proves that
+//! it is current. If the node is deleted, the reply is discarded.
 //!
-//! Whoever replaces a node in one transaction is told of as a deletion and a creation. If the mirror [keeps replaced
-//! nodes](super::Scope::keep_replaced), a deletion removes nothing, and is a reason to read the node: then nobody misses it in between.
+//! A transaction that replaces a node produces a deletion event followed by a creation event. With
+//! [`keep_replaced`](super::CacheScope::keep_replaced), a deletion triggers a read instead of
+//! removing the node, so readers never find it missing between the two events.
 //!
-//! A *scan* reads the topmost node and goes down from there, at the start and after each gap in what the watches tell. What is known stays
-//! until the scan has come to it. A node is in the tree if its parent is, and if this client may read it.
+//! A *scan* walks the subtree from its root, at startup and after every gap in the watch events.
+//! Existing entries stay cached until the scan reaches them. A node is cached only if its parent is
+//! cached and the client is allowed to read it.
 //!
-//! Each read belongs to a *round*, and so does all that follows from it. A scan is round 0. A mark ends a round for what events tell, when
-//! the server has answered it. When all rounds up to a mark are over, the tree has everything that had happened when the mark was set,
-//! however much came since.
+//! Every read belongs to a *round*, and follow-up reads inherit that round. The scan is round 0. A
+//! *mark* is a sync request whose reply closes the current round, so that later events belong to
+//! the next one. Once all rounds up to a mark are complete, the tree reflects every change made
+//! before the mark was set, no matter how many changes have arrived since.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,34 +36,34 @@ use zk_client::{EventKind, Stat, WatchedEvent, Zxid};
 use super::record::Record;
 use super::tree::{Tree, child_path};
 
-/// How many nodes are asked for and not answered.
+/// The maximum number of node reads in flight.
 const MAX_NODES_IN_FLIGHT: usize = 512;
-/// After answers with more bytes than this, one request is under way at a time.
+/// After a reply with more data than this, only one request is kept in flight.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 const SCAN_ROUND: u64 = 0;
 
-/// How the server tells of changes.
+/// The kind of watch used to detect changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchMode {
-    /// One watch tells of all nodes.
+    /// A single persistent watch covers every node.
     Persistent,
-    /// Each read leaves a watch, which tells of one change.
+    /// Each read sets a one-shot watch.
     Oneshot,
 }
 
-/// What is to be read next.
+/// A request for the caller to send to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
-    /// Data and metadata of each of these.
+    /// Read the data and metadata of each path.
     Nodes(Vec<String>),
-    /// The names of the children of this one.
+    /// List the children of the path.
     Children(String),
-    /// Nothing, but the answer has to come behind everything that has happened until now.
+    /// Read nothing, but order the reply after every change committed so far.
     Sync,
 }
 
-/// What was read, in the order in which it was asked for.
+/// The reply to a [`ReadRequest`]. Nodes are listed in request order.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadReply {
     Nodes(Vec<Option<(Stat, Bytes)>>),
@@ -66,27 +74,28 @@ pub(crate) enum ReadReply {
 #[derive(Debug)]
 pub(crate) struct ReadPlanner {
     mode: WatchMode,
-    /// How far below the topmost node.
+    /// The maximum depth below the root node.
     max_depth: usize,
-    /// Whether a node at that depth stays until it was read again, when it was deleted.
+    /// Whether a deleted node at `max_depth` stays cached until it has been read again.
     keep_replaced: bool,
-    /// How many nodes are read at once.
+    /// The maximum number of nodes per request.
     batch_size: usize,
-    /// What events have told of, and what follows from that.
+    /// Reads triggered by watch events, and their follow-up reads. These take priority over the
+    /// scan.
     event_queue: VecDeque<Task>,
-    /// What is in `event_queue`, with the earliest round that needs it.
+    /// Deduplicates `event_queue` by mapping each queued read to the earliest round that needs it.
     queued: BTreeMap<Read, u64>,
     scan_queue: VecDeque<Task>,
-    /// Marks that were not asked for.
+    /// Marks whose sync request has not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
-    /// Bytes of data in the last answer.
+    /// The total size of the node data in the last reply.
     last_reply_bytes: usize,
-    /// How much is not answered yet, by round.
+    /// The number of queued or in-flight operations in each round.
     outstanding: BTreeMap<u64, usize>,
-    /// Of what events tell now.
+    /// The round assigned to incoming events.
     round: u64,
-    /// The tree is equal to the server's when this round is over; `None` while nothing tells of changes.
+    /// The round after which the tree is up to date, or `None` while no watch is active.
     live_after: Option<u64>,
 }
 
@@ -99,7 +108,7 @@ enum Read {
 #[derive(Debug)]
 enum Task {
     Single(Read, u64),
-    /// These children of a path.
+    /// Read each of the named children of the given parent.
     EachChild(String, std::vec::IntoIter<String>, u64),
 }
 
@@ -110,24 +119,26 @@ enum InFlight {
     Sync(u64),
 }
 
-/// A node that was asked for, and what events have told of it since.
+/// An in-flight node read, with the events that have raced with it.
 #[derive(Debug)]
 struct NodeRead {
     path: String,
     round: u64,
-    /// It was deleted.
+    /// Whether the node was deleted while the read was in flight.
     is_deleted: bool,
-    /// It was created or written, after that: by this transaction last, or by one of which nothing is known; first in this round.
+    /// Set if the node was created or written while the read was in flight, after any deletion.
+    /// Holds the zxid of the latest write (or `UNKNOWN_ZXID`) and the round of the first.
     written: Option<(Zxid, u64)>,
-    /// A child came while nothing was known of the node itself.
+    /// Whether an event arrived for a child before this node was cached.
     has_child: bool,
 }
 
-/// Of which no answer can be known to be newer.
+/// The zxid assumed for events that carry none. It is greater than any real zxid, which forces a
+/// reread.
 const UNKNOWN_ZXID: Zxid = Zxid(i64::MAX);
 
 impl ReadPlanner {
-    /// Reads nothing before the first [`rescan`](Self::rescan).
+    /// Creates a planner that stays idle until the first [`rescan`](Self::rescan).
     pub(crate) fn new(max_depth: usize, keep_replaced: bool, batch_size: usize) -> Self {
         Self {
             mode: WatchMode::Persistent,
@@ -146,7 +157,9 @@ impl ReadPlanner {
         }
     }
 
-    /// Reads everything again: what was asked for does not count. To be called after a gap, and when the watches are others.
+    /// Discards all queued and in-flight reads and starts a new scan.
+    ///
+    /// Call this after a gap in the watch events or after replacing the watches.
     pub(crate) fn rescan(&mut self, tree: &Tree, mode: WatchMode) {
         self.mode = mode;
         self.event_queue.clear();
@@ -159,23 +172,26 @@ impl ReadPlanner {
         self.enqueue(Read::Node(tree.path()), SCAN_ROUND);
     }
 
-    /// The connection is lost: nobody tells of changes.
+    /// Records a connection loss. The tree is no longer live, since events cannot arrive.
     pub(crate) fn on_disconnect(&mut self) {
         self.live_after = None;
     }
 
-    /// The connection is back, and one-shot watches make good for what they have missed before anything else is answered.
+    /// Records a reconnect in one-shot mode.
+    ///
+    /// Restored watches fire for missed changes before the server replies to any request, so a mark
+    /// is enough to catch up.
     pub(crate) fn on_reconnect(&mut self) {
         self.live_after = Some(self.mark());
     }
 
-    /// Whether the tree is equal to the server's, but for changes that are on their way.
+    /// Returns `true` if the tree matches the server, apart from changes still in flight.
     pub(crate) fn is_live(&self) -> bool {
         self.live_after
             .is_some_and(|round| self.is_round_complete(round))
     }
 
-    /// Marks what has happened until now.
+    /// Sets a mark that covers every change so far, and returns it for use with `has_reached`.
     pub(crate) fn mark(&mut self) -> u64 {
         let requests = self.in_flight.iter();
         let request = requests.filter(|request| matches!(request, InFlight::Sync(_)));
@@ -185,7 +201,7 @@ impl ReadPlanner {
         round
     }
 
-    /// Whether the tree has everything up to this mark.
+    /// Returns `true` if the tree is live and reflects every change made before `mark` was set.
     pub(crate) fn has_reached(&self, mark: u64) -> bool {
         self.is_live() && self.is_round_complete(mark)
     }
@@ -219,7 +235,8 @@ impl ReadPlanner {
         }
     }
 
-    /// What to read next; `None` if there is nothing, or if too much is not answered yet.
+    /// Returns the next request to send, or `None` if nothing is queued or too many requests are in
+    /// flight.
     pub(crate) fn next_request(&mut self) -> Option<ReadRequest> {
         let max_in_flight = match self.last_reply_bytes > LARGE_REPLY_BYTES {
             true => 1,
@@ -281,7 +298,7 @@ impl ReadPlanner {
         Some(ReadRequest::Nodes(paths))
     }
 
-    /// What a watch tells of a node. Returns whether the tree has changed.
+    /// Handles a watch event. Returns `true` if the tree changed.
     pub(crate) fn on_event(&mut self, tree: &mut Tree, event: &WatchedEvent) -> bool {
         let path = event.path.as_str();
         let Some(depth) = tree.components(path).map(Iterator::count) else {
@@ -290,7 +307,7 @@ impl ReadPlanner {
         if depth > self.max_depth {
             return false;
         }
-        // Nothing is below it that would have to go, too.
+        // Only nodes at the maximum depth are kept, as they have no cached descendants to remove.
         let is_kept = self.keep_replaced && depth > 0 && depth == self.max_depth;
         match event.kind {
             EventKind::Deleted if !is_kept => {
@@ -298,7 +315,8 @@ impl ReadPlanner {
                     (node_read.is_deleted, node_read.written) = (true, None);
                 }
                 if depth == 0 && self.mode == WatchMode::Oneshot {
-                    // Nobody else would tell of the next one.
+                    // The root's parent is not watched, so read the root again to set a creation
+                    // watch.
                     self.enqueue(Read::Node(path.to_owned()), self.round);
                 }
                 return tree.remove(path);
@@ -316,14 +334,17 @@ impl ReadPlanner {
                 match parent {
                     _ if is_in_flight => {}
                     None => {
-                        // One that was there before, and is not known: somebody is about to find it, with all below it.
+                        // An update to an uncached node means that a pending read is about to
+                        // discover the node and its subtree. Join the earliest open round so that
+                        // it waits for this read.
                         let is_undiscovered =
                             event.kind == EventKind::DataChanged && tree.get(path).is_none();
                         let earliest = self.outstanding.keys().next().filter(|_| is_undiscovered);
                         let round = earliest.map_or(self.round, |round| self.round.min(*round));
                         self.enqueue(Read::Node(path.to_owned()), round);
                     }
-                    // Whoever reads the parent later finds its child.
+                    // The parent is not cached yet. The child will be discovered once the parent
+                    // has been read.
                     Some(parent) => {
                         for node_read in in_flight_reads(&mut self.in_flight, parent) {
                             node_read.has_child = true;
@@ -334,15 +355,15 @@ impl ReadPlanner {
             EventKind::ChildrenChanged if depth < self.max_depth && tree.get(path).is_some() => {
                 self.enqueue(Read::Children(path.to_owned()), self.round);
             }
-            // Whoever comes to know a node lists its children.
+            // An uncached node has its children listed when it is first read.
             EventKind::ChildrenChanged => {}
-            // These are no changes of nodes: whoever hears of them says so in other ways.
+            // These are not node changes. The caller handles them separately.
             EventKind::Gap | EventKind::Closed => {}
         }
         false
     }
 
-    /// The answer to the question that was asked first of those that have none. Returns whether the tree has changed.
+    /// Handles the reply to the oldest in-flight request. Returns `true` if the tree changed.
     pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: ReadReply) -> bool {
         match (self.in_flight.pop_front(), reply) {
             (Some(InFlight::Nodes(node_reads)), ReadReply::Nodes(found)) => {
@@ -366,7 +387,7 @@ impl ReadPlanner {
                 self.complete_one(round);
                 false
             }
-            (request, reply) => unreachable!("{reply:?} does not answer {request:?}"),
+            (request, reply) => unreachable!("reply {reply:?} does not match request {request:?}"),
         }
     }
 
@@ -444,7 +465,7 @@ impl ReadPlanner {
     }
 }
 
-/// What is under way of this path.
+/// Returns the in-flight node reads for `path`.
 fn in_flight_reads<'a>(
     in_flight: &'a mut VecDeque<InFlight>,
     path: &str,
@@ -456,7 +477,8 @@ fn in_flight_reads<'a>(
     node_reads.filter(move |node_read| node_read.path == path)
 }
 
-/// Removes the children that a list does not have.
+/// Removes the cached children of `path` that are not in the sorted list `names`. Returns `true` if
+/// any were removed.
 fn remove_unlisted(tree: &mut Tree, path: &str, names: &[String]) -> bool {
     let dir = tree.get(path).and_then(|entry| entry.children.as_ref());
     let gone = dir.map_or_else(Vec::new, |dir| dir.missing_in(names));
@@ -472,7 +494,7 @@ mod tests {
 
     use super::*;
 
-    /// Random histories are in `model`; this is how one reads.
+    /// A worked example of a scan. See `model` for the randomized tests.
     #[test]
     fn curator_153_child_deleted_before_read_does_not_block_load() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
@@ -505,7 +527,8 @@ mod tests {
         assert!(tree.get("/top/b").is_some());
     }
 
-    /// A process that is started again takes the place of the one before in one transaction, of which there are two events.
+    /// A restarted process replaces its predecessor's node in one transaction, which produces two
+    /// events.
     #[test]
     fn replaced_node_stays_cached_with_keep_replaced() {
         let node = |zxid| {

@@ -1,19 +1,23 @@
-//! A node in one piece of memory: its name, its metadata and its data.
+//! Compact encoding of a node's name, metadata and data in a single allocation.
 //!
-//! Of the eleven numbers of a [`Stat`] most nodes have two that say something, and the others follow from these: a node that was never
-//! written again, for example, has one zxid and one time. So only those are kept that do not follow, each in as few bytes as it needs.
+//! For most nodes, nine of the eleven [`Stat`] fields are predictable. For example, a node that was
+//! never modified has only one distinct zxid and one timestamp. A record therefore stores only the
+//! fields that differ from their predicted values, each as a varint.
 
 use std::fmt;
 use std::sync::Arc;
 
 use zk_client::{SessionId, Stat, Zxid};
 
-/// The name with its length, two bytes that say which numbers follow, these numbers, and the data.
+/// An encoded node.
+///
+/// The layout is the length-prefixed name, a 16-bit mask of the stored `Stat` fields, those fields
+/// as varints, and the data.
 #[derive(Clone)]
 pub(crate) struct Record(Arc<[u8]>);
 
 impl Record {
-    /// `data` is copied: what was received is not kept.
+    /// Encodes a node. `data` is copied so that the record does not retain the receive buffer.
     pub(crate) fn new(name: &str, stat: &Stat, data: &[u8]) -> Self {
         let mut bytes = Vec::with_capacity(32 + name.len() + data.len());
         put_varint(&mut bytes, name.len() as u64);
@@ -36,7 +40,7 @@ impl Record {
 
     pub(crate) fn name(&self) -> &str {
         let (name, _) = self.split_name();
-        std::str::from_utf8(name).expect("it was made of a name")
+        std::str::from_utf8(name).expect("the name was encoded from a `str`")
     }
 
     pub(crate) fn stat(&self) -> Stat {
@@ -47,12 +51,12 @@ impl Record {
         self.decode().1
     }
 
-    /// Whether both are the same piece of memory.
+    /// Returns `true` if both records share the same allocation.
     pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// The name, and what is behind it.
+    /// Splits the record into the name and the bytes that follow it.
     fn split_name(&self) -> (&[u8], &[u8]) {
         let mut rest = &*self.0;
         let length = take_varint(&mut rest);
@@ -107,7 +111,8 @@ fn stat_to_fields(stat: &Stat) -> [i64; STAT_FIELDS] {
     ]
 }
 
-/// What the numbers are unless something is kept: those of a node that was created and left alone.
+/// Returns the values of fields omitted from a record, which are those of a node unmodified since
+/// its creation.
 fn default_fields(czxid: i64, ctime: i64, data_len: usize) -> [i64; STAT_FIELDS] {
     [0, 0, czxid, ctime, czxid, 0, 0, 0, 0, 0, data_len as i64]
 }
@@ -126,7 +131,7 @@ fn fields_to_stat(fields: [i64; STAT_FIELDS]) -> Stat {
         children,
         bytes,
     ] = fields;
-    // Each was one before.
+    // Lossless, because these fields were widened from `i32`.
     let to_i32 = |number: i64| number as i32;
     Stat {
         czxid: Zxid(czxid),
@@ -143,7 +148,7 @@ fn fields_to_stat(fields: [i64; STAT_FIELDS]) -> Stat {
     }
 }
 
-/// Seven bits in a byte, the lowest first; the eighth says that more follow.
+/// Appends `number` as an unsigned LEB128 varint.
 fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
@@ -152,7 +157,7 @@ fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push(number as u8);
 }
 
-/// Takes what [`put_varint`] has put there.
+/// Consumes a varint written by [`put_varint`] from the front of `bytes`.
 fn take_varint(bytes: &mut &[u8]) -> u64 {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
@@ -174,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// Many numbers are the same in most nodes.
+    /// Generates values that often collide, as the fields of a real `Stat` do.
     fn field_value() -> impl Strategy<Value = i64> {
         prop_oneof![Just(0), Just(7), Just(0x1_0000_0007), any::<i64>()]
     }

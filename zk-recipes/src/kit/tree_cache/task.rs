@@ -1,7 +1,11 @@
-//! The task that keeps a mirror: it asks the questions of [`ReadPlanner`], hands it events and answers, and tells others of changes.
+//! The background task that drives a cache.
 //!
-//! A server before ZooKeeper 3.6 refuses the watch that tells of all nodes. Then each read leaves a watch of its own, until the session
-//! ends; in the next one the lasting watch is tried again, because servers are replaced by newer ones.
+//! The task sends the requests of a [`ReadPlanner`], feeds it events and replies, and notifies
+//! subscribers of changes.
+//!
+//! Servers older than ZooKeeper 3.6 reject persistent watches. In that case the task sets a
+//! one-shot watch with every read for the rest of the session. It tries a persistent watch again in
+//! the next session, since the servers may have been upgraded.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,17 +25,19 @@ use crate::kit::attempt_error::AttemptError;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{self, ManagedWatch};
 
-/// How many nodes are read in one request: with data as long as servers take, the answer is still one that clients take. One that takes shorter ones
-/// is given a node at a time.
+/// The maximum number of nodes read in one request.
+///
+/// A batch of nodes at the server's data size limit still fits the client's default reply limit. If
+/// a reply is too large anyway, the task falls back to one node per request.
 const MAX_BATCH_NODES: usize = 32;
-/// After so many answers other tasks have their turn.
+/// The number of replies to process before yielding to other tasks.
 const MAX_REPLIES_PER_POLL: usize = 32;
-/// The pause after a refusal; doubles up to the longest.
+/// The delay before the first retry after an error. It doubles up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(super) struct CacheTask {
-    /// It waits for a connection.
+    /// A client view whose requests wait indefinitely for a connection.
     client: Client,
     connection: ConnectionMonitor,
     scope: CacheScope,
@@ -39,13 +45,13 @@ pub(super) struct CacheTask {
     status: watch::Sender<CacheStatus>,
     watches: Watches,
     planner: ReadPlanner,
-    /// How many nodes are read in one request.
+    /// The current limit on nodes per request.
     batch_size: usize,
-    /// The questions that have no answer yet, in their order.
+    /// Requests whose replies have not been processed yet, in the order they were sent.
     in_flight: VecDeque<PendingRead>,
-    /// Who waits until the mirror has come to a mark.
+    /// Pending `sync` calls, each with the mark it is waiting for.
     sync_waiters: Vec<(u64, SyncWaiter)>,
-    /// Since others were told.
+    /// Whether the tree has changed since the last `publish`.
     has_changed: bool,
     backoff: Duration,
 }
@@ -85,7 +91,7 @@ impl CacheTask {
         }
     }
 
-    /// Until nobody calls any more, or the client is closed.
+    /// Runs until every `TreeCache` handle is dropped or the client is closed.
     pub(super) async fn run(mut self, mut sync_requests: mpsc::UnboundedReceiver<SyncWaiter>) {
         let mut connection = self.connection.clone();
         loop {
@@ -113,7 +119,11 @@ impl CacheTask {
                 AttemptError::Request(error)
                     if is_unimplemented(&error) && self.is_persistent() =>
                 {
-                    tracing::info!(path = %self.scope.path, "the server has no persistent watches: each node gets one-shot watches");
+                    tracing::info!(
+                        path = %self.scope.path,
+                        "server does not support persistent watches; cache is falling back to \
+                         one-shot watches"
+                    );
                     self.watches = Watches::Oneshot(OneshotWatches::default());
                     self.rescan(WatchMode::Oneshot);
                     continue;
@@ -130,7 +140,7 @@ impl CacheTask {
                 }
                 failure => {
                     let error = Error::from_attempt(&self.scope.path, failure);
-                    let context = "a part of the tree that is to be mirrored is refused";
+                    let context = "failed to read or watch the cached subtree; retrying";
                     self.client.report_background_error(context, error.clone());
                     self.on_error(error);
                     tokio::select! {
@@ -164,13 +174,13 @@ impl CacheTask {
             ConnectionState::Connected(_) if !self.is_persistent() => {
                 self.planner.on_reconnect();
             }
-            // The lasting watch has a gap then.
+            // The persistent watch reports a gap on reconnect, which triggers a rescan.
             ConnectionState::Connected(_) => {}
             _ => self.planner.on_disconnect(),
         }
     }
 
-    /// Reads everything again, and what is not answered yet too.
+    /// Abandons in-flight reads and reloads the whole tree. Pending `sync` calls get new marks.
     fn rescan(&mut self, mode: WatchMode) {
         self.in_flight.clear();
         let shared = Arc::clone(&self.shared);
@@ -183,13 +193,13 @@ impl CacheTask {
         }
     }
 
-    /// Tells the caller when the mirror has everything that has happened until now.
+    /// Registers `waiter` to be notified once the cache reflects every change made so far.
     fn add_sync_waiter(&mut self, waiter: SyncWaiter) {
         let mark = self.planner.mark();
         self.sync_waiters.push((mark, waiter));
     }
 
-    /// Ready only when it cannot go on.
+    /// Processes events and replies. Returns `Ready` only on failure.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<AttemptError> {
         for _ in 0..MAX_REPLIES_PER_POLL {
             if let Err(failure) = self.drain_events(cx) {
@@ -204,7 +214,8 @@ impl CacheTask {
                 self.publish();
                 return Poll::Pending;
             }
-            // What the server told before it answered is here by now. After a gap the answer is gone with all others.
+            // Any event that the server sent before this reply has arrived by now and must be
+            // applied first. A gap discards all in-flight reads, including this one.
             if let Err(failure) = self.drain_events(cx) {
                 return Poll::Ready(failure);
             }
@@ -220,7 +231,7 @@ impl CacheTask {
         Poll::Pending
     }
 
-    /// Takes all events that have come.
+    /// Applies all watch events received so far.
     fn drain_events(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
         loop {
             let event = match &mut self.watches {
@@ -244,7 +255,7 @@ impl CacheTask {
         }
     }
 
-    /// Sends what is to be read next.
+    /// Sends every request that the planner has ready.
     fn send_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(request) = self.planner.next_request() {
             let mut read = PendingRead::InFlight(match (request, self.is_persistent()) {
@@ -265,7 +276,7 @@ impl CacheTask {
                     self.scope.clone(),
                 )),
             });
-            // A request is sent when it is polled first.
+            // The first poll sends the request, so poll now to preserve the order.
             read.poll(cx);
             self.in_flight.push_back(read);
         }
@@ -281,7 +292,7 @@ impl CacheTask {
         self.has_changed |= self.planner.on_reply(&mut tree, reply);
     }
 
-    /// Tells others what has changed since the last time.
+    /// Notifies subscribers of any changes and completes the `sync` calls whose marks were reached.
     fn publish(&mut self) {
         let is_live = self.planner.is_live();
         let has_changed = std::mem::take(&mut self.has_changed);
@@ -298,7 +309,7 @@ impl CacheTask {
         }
         let reached = |(mark, _): &mut (u64, SyncWaiter)| self.planner.has_reached(*mark);
         for (_, waiter) in self.sync_waiters.extract_if(.., reached) {
-            // Whoever does not wait any more need not know.
+            // The caller may have stopped waiting.
             let _ = waiter.send(());
         }
     }
@@ -312,7 +323,7 @@ impl CacheTask {
 }
 
 impl PendingRead {
-    /// Whether there is an answer.
+    /// Polls the request and returns `true` once it has completed.
     fn poll(&mut self, cx: &mut Context<'_>) -> bool {
         if let Self::InFlight(request) = self {
             let Poll::Ready(result) = request.as_mut().poll(cx) else {
@@ -324,7 +335,7 @@ impl PendingRead {
     }
 }
 
-/// Waits until there is no handle any more; who calls meanwhile waits for the next look.
+/// Waits until every `TreeCache` handle is dropped, deferring new `sync` calls to the next rescan.
 async fn wait_handles_dropped(
     sync_requests: &mut mpsc::UnboundedReceiver<SyncWaiter>,
     sync_waiters: &mut Vec<(u64, SyncWaiter)>,
@@ -352,8 +363,10 @@ fn is_reply_too_large(error: &zk_client::Error) -> bool {
 
 type NodeContent = Option<(Stat, Bytes)>;
 
-/// What is found at a path: nothing where there is no node, or none that this client may read, or can decompress. But whoever may not read
-/// the topmost one is told so.
+/// Maps the result of a read to `None` if the node is missing, is denied by its ACL, or cannot be
+/// decompressed.
+///
+/// For the cache's root node, every error except `NoNode` is returned to the caller.
 fn skip_unreadable<T>(
     client: &Client,
     scope: &CacheScope,
@@ -366,7 +379,10 @@ fn skip_unreadable<T>(
         Err(error) if path == scope.path.as_str() => Err(error),
         Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(None),
         Err(error) if matches!(error.kind(), ErrorKind::BadGzip(_)) => {
-            client.report_background_error("a node is left out of a cache", error);
+            client.report_background_error(
+                "failed to decompress node data; omitting the node from the cache",
+                error,
+            );
             Ok(None)
         }
         Err(error) => Err(error),
@@ -409,7 +425,7 @@ async fn read_and_watch_nodes(client: Client, scope: CacheScope, paths: Vec<Stri
             )
         })
         .collect();
-    // All at once.
+    // Poll the reads concurrently so that they are pipelined.
     std::future::poll_fn(|cx| {
         let mut is_done = true;
         for (read, result) in &mut reads {
@@ -449,7 +465,7 @@ async fn read_and_watch_node(
         if path != scope.path.as_str() {
             return Ok((None, None));
         }
-        // The topmost node may come: its parent is not watched.
+        // The root's parent is not watched, so watch for the creation of the root itself.
         let (stat, created) = client.exists(&path).watch().send().await?;
         if stat.is_none() {
             return Ok((None, Some(created)));

@@ -1,8 +1,10 @@
-//! Nodes below a path, as a value: a copy costs nothing and never changes.
+//! A copy-on-write tree of nodes, with constant-time snapshots.
 //!
-//! Copies share what is the same in both. The children of a node are in *pieces* of some hundred, in the order of their names; whoever
-//! changes a child while there is a copy copies its piece, and the lists of pieces on the way down to it. Without a copy everything is
-//! changed in place. Nothing here goes down by recursion, for a path may have many thousand names.
+//! Clones share all unchanged data. A node's children are sorted by name and stored in chunks of up
+//! to a few hundred entries. Modifying a shared child copies only its chunk and the chunks and
+//! chunk lists on the path from the root. Unshared data is modified in place.
+//!
+//! No operation recurses, because a path can have thousands of components.
 
 use std::sync::Arc;
 
@@ -10,30 +12,33 @@ use zk_client::ZPath;
 
 use super::record::Record;
 
-/// The most children in a piece: with 100,000 children there are as many pieces.
+/// The maximum number of children per chunk.
+///
+/// With 100,000 children, the chunk list is roughly as long as a chunk, which balances the cost of
+/// copying the two.
 const MAX_CHUNK_ENTRIES: usize = 256;
 
-/// A node and its place.
+/// A node and its subtree.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) record: Record,
-    /// `None` without children.
+    /// `None` for a leaf.
     pub(crate) children: Option<Arc<Dir>>,
 }
 
-/// The children of a node: at least one.
+/// The non-empty, sorted list of a node's children.
 #[derive(Clone, Debug)]
 pub(crate) struct Dir {
-    /// What stands before the names of the children in their paths.
+    /// The path prefix shared by all children, including the trailing slash.
     pub(crate) prefix: Arc<str>,
-    /// None is empty.
+    /// Invariant: no chunk is empty.
     pub(crate) chunks: Vec<Arc<Vec<Entry>>>,
 }
 
-/// A path, and the node there with all below it, if there is one.
+/// The subtree rooted at a fixed path. The tree is empty if the root node does not exist.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
-    /// What stands before the name of the topmost node.
+    /// The part of the root's path that precedes its name.
     prefix: Arc<str>,
     name: Arc<str>,
     root: Option<Entry>,
@@ -41,7 +46,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Without a node.
+    /// Creates an empty tree rooted at `root`.
     pub(crate) fn new(root: ZPath<'_>) -> Self {
         let name = root.name().unwrap_or("");
         let prefix = &root.as_str()[..root.as_str().len() - name.len()];
@@ -61,17 +66,18 @@ impl Tree {
         self.root.as_ref()
     }
 
-    /// Where the topmost node is, if there is one.
+    /// Returns the root's path, whether or not the node exists.
     pub(crate) fn path(&self) -> String {
         [&*self.prefix, &*self.name].concat()
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes, including the root.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// The names from the topmost node down to `path`; `None` if that is not below it.
+    /// Returns the components of `path` relative to the root, or `None` if `path` is outside the
+    /// tree.
     pub(crate) fn components<'p>(
         &self,
         path: &'p str,
@@ -86,7 +92,7 @@ impl Tree {
         self.find(path).map(|(_, entry)| entry)
     }
 
-    /// The node, and what stands before its name.
+    /// Returns the path prefix and entry of the node at `path`.
     pub(crate) fn find(&self, path: &str) -> Option<(&Arc<str>, &Entry)> {
         let mut found = (&self.prefix, self.root.as_ref()?);
         for name in self.components(path)? {
@@ -97,7 +103,7 @@ impl Tree {
     }
 
     fn get_mut(&mut self, path: &str) -> Option<&mut Entry> {
-        // Before anything is copied.
+        // Check that the node exists before `make_mut` copies anything.
         self.get(path)?;
         let names = self.components(path)?;
         let mut entry = self.root.as_mut()?;
@@ -107,8 +113,10 @@ impl Tree {
         Some(entry)
     }
 
-    /// Puts a node at `path`, in place of the one that is there. Children stay if it is the same node, and go with a former one. Does
-    /// nothing where there is no parent.
+    /// Inserts or replaces the node at `path`. Does nothing if its parent is not in the tree.
+    ///
+    /// Existing children are kept if the `czxid` is unchanged, and removed if the node was
+    /// recreated.
     pub(crate) fn set(&mut self, path: &str, make: impl FnOnce(&str) -> Record) {
         if let Some(entry) = self.get_mut(path) {
             let record = make(entry.record.name());
@@ -150,14 +158,14 @@ impl Tree {
         }
     }
 
-    /// The path above; `None` for the topmost one, and for those that are not here.
+    /// Returns the parent of `path`, or `None` if `path` is the root or is outside the tree.
     pub(crate) fn parent<'p>(&self, path: &'p str) -> Option<&'p str> {
         self.components(path)?.next()?;
         let (parent, _) = path.rsplit_once('/')?;
         Some(if parent.is_empty() { "/" } else { parent })
     }
 
-    /// Removes a node with all below it, and says whether there was one.
+    /// Removes a node and its descendants. Returns `true` if the node was present.
     pub(crate) fn remove(&mut self, path: &str) -> bool {
         let removed = match self.parent(path) {
             None if self.components(path).is_some() => self.root.take(),
@@ -182,24 +190,24 @@ impl Tree {
         true
     }
 
-    /// All nodes, each before those below it, and children in the order of their names.
+    /// Iterates over all nodes in depth-first pre-order, visiting siblings in name order.
     pub(crate) fn walk(&self) -> impl Iterator<Item = (&Arc<str>, &Entry)> {
         let root = self.root.iter().map(|root| (&self.prefix, root));
         root.chain(self.root.iter().flat_map(Walk::descendants))
     }
 }
 
-/// The path of a child.
 pub(crate) fn child_path(parent: &str, name: &str) -> String {
     let slash = if parent.ends_with('/') { "" } else { "/" };
     [parent, slash, name].concat()
 }
 
 impl Dir {
-    /// The piece and the place of a name: where it is, or where it belongs.
+    /// Returns the index of the chunk that `name` belongs in, and the binary search result within
+    /// that chunk.
     fn find(&self, name: &str) -> (usize, Result<usize, usize>) {
         let after = self.chunks.partition_point(|chunk| {
-            let first = chunk.first().expect("no piece is empty");
+            let first = chunk.first().expect("chunks are never empty");
             first.record.name() <= name
         });
         let chunk_index = after.saturating_sub(1);
@@ -238,7 +246,7 @@ impl Dir {
         if chunk.len() < MAX_CHUNK_ENTRIES {
             Arc::make_mut(chunk).insert(index, entry);
         } else if is_last && index == MAX_CHUNK_ENTRIES {
-            // Names that come in their order leave full pieces behind.
+            // Start a new chunk instead of splitting, so that in-order inserts produce full chunks.
             self.chunks.push(Arc::new(vec![entry]));
         } else {
             let first = Arc::make_mut(chunk);
@@ -265,7 +273,8 @@ impl Dir {
         Some(removed)
     }
 
-    /// Puts a small piece and the next one, or the one before, into one, if that is small enough.
+    /// Merges a chunk with the next one (or the previous one, if it is last), provided the result
+    /// is at most half full.
     fn merge_chunks(&mut self, chunk_index: usize) {
         let first = chunk_index.min(self.chunks.len().saturating_sub(2));
         let Some([one, next]) = self.chunks.get(first..first + 2) else {
@@ -278,7 +287,7 @@ impl Dir {
         }
     }
 
-    /// The names of the children that are not among `names`, which are sorted.
+    /// Returns the names of the children that are not in `names`, which must be sorted.
     pub(crate) fn missing_in(&self, names: &[String]) -> Vec<String> {
         let gone = self.entries().filter(|entry| {
             let name = entry.record.name();
@@ -292,7 +301,7 @@ impl Dir {
 }
 
 impl Drop for Dir {
-    /// Without recursion.
+    /// Drops the subtree iteratively to avoid overflowing the stack.
     fn drop(&mut self) {
         let mut stack = std::mem::take(&mut self.chunks);
         while let Some(chunk) = stack.pop() {
@@ -305,15 +314,15 @@ impl Drop for Dir {
     }
 }
 
-/// Goes through the nodes below one.
+/// A depth-first iterator over the descendants of a node.
 struct Walk<'t> {
     levels: Vec<Level<'t>>,
 }
 
-/// What is left of the children of a node.
+/// The unvisited children of one node.
 struct Level<'t> {
     prefix: &'t Arc<str>,
-    /// Of the piece that it is at.
+    /// The rest of the current chunk.
     entries: &'t [Entry],
     chunks: &'t [Arc<Vec<Entry>>],
 }
@@ -388,12 +397,12 @@ mod tests {
         assert_eq!(names(&tree)[1..], remaining);
         assert_eq!((tree.len(), before.len()), (101, 10_001));
         assert_eq!(names(&before)[1..], all);
-        // A hundred nodes are not spread over as many pieces as ten thousand.
+        // Chunks must have been merged as the tree shrank from 10,000 children to 100.
         let dir = tree.root().unwrap().children.as_ref().unwrap();
         assert!(dir.chunks.len() < 10, "{}", dir.chunks.len());
     }
 
-    /// A path may be deeper than a stack.
+    /// A recursive drop of this tree would overflow the thread's small stack.
     #[test]
     fn dropping_deep_tree_does_not_overflow_stack() {
         let mut tree = Tree::new(ZPath::ROOT);
